@@ -201,10 +201,8 @@ impl Node {
         let members = others.filter_map(|other| {
             let status: StatusReport = other.with_timeout(Some(CONNECT_TIMEOUT)).get("/status").ok()?;
             // The settings may list a removed node, whose advice would be taken to concern this machine.
-            let mut problems = status.health.into_iter().flat_map(|health| health.problems);
-            problems
-                .all(|problem| problem.code != "removed")
-                .then_some((other, status.writable))
+            let is_removed = status.health.is_some_and(|health| health.removed);
+            (!is_removed).then_some((other, status.writable))
         });
         let (other, _) = members.find_or_first(|(_, is_writable)| *is_writable)?;
         let address = &other.addresses[0];

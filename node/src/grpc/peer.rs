@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::connections::reports_for;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use quorumfs_api::health::OTHER_CLUSTER;
 use quorumfs_content::ContentError;
 use quorumfs_flow::Activity;
 use quorumfs_node_cluster::administration::older_rpcs::OlderRequest;
@@ -97,7 +98,7 @@ impl PeerService {
             .unwrap_or("none");
         if named != cluster.to_string() {
             return Err(Status::failed_precondition(format!(
-                "this node belongs to cluster {cluster}, not {named}"
+                "this node {OTHER_CLUSTER} {cluster}, not {named}"
             )));
         }
         // The caller attributes the response to the incarnation that it addressed, so no other incarnation
@@ -126,7 +127,7 @@ impl PeerService {
 }
 
 fn other_cluster(own: ClusterId) -> Status {
-    Status::failed_precondition(format!("this node belongs to cluster {own}"))
+    Status::failed_precondition(format!("this node {OTHER_CLUSTER} {own}"))
 }
 
 fn member_of(member: Option<wire::Member>) -> Result<Member, Status> {

@@ -320,6 +320,10 @@ pub struct Survival {
     pub critical_zones: Vec<String>,
 }
 
+/// Part of every message that says that a peer is in another cluster. The message passes from node to node,
+/// and ends in the text of a [`Problem`], so these words must not change.
+pub const OTHER_CLUSTER: &str = "belongs to cluster";
+
 /// A condition that needs an administrator's attention.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = ClusterProblem)]

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, FsType, NFS_SUPER_MAGIC, SMB_SUPER_MAGIC, TMPFS_MAGIC, statfs};
+use quorumfs_api::health;
 use quorumfs_api::nodes::NodeView;
 use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::{Connection, Node, error_code, is_loopback};
@@ -245,12 +246,8 @@ fn node(found: &mut Examination, file: &Path, settings: &Settings) {
             members.extend(status.members.into_iter().map(|member| member.grpc_address));
             found.note(Good, "service", "the node is running");
             for problem in status.health.into_iter().flat_map(|health| health.problems) {
-                let is_foreign =
-                    problem.text.contains("belongs to cluster") && !problem.code.starts_with("backup");
-                if is_foreign || ["membership_conflict", "removed"].contains(&problem.code.as_str()) {
-                    found.note(Problem, "cluster", problem.text);
-                } else if problem.code == "starting" || problem.disk.is_some() {
-                    found.note(Notice, "cluster", problem.text);
+                if let Some(verdict) = verdict_on(&problem) {
+                    found.note(verdict, "cluster", problem.text);
                 }
             }
             for text in settings_of_nodes(&connection) {
@@ -292,6 +289,17 @@ fn node(found: &mut Examination, file: &Path, settings: &Settings) {
                 "now belongs to another cluster; remove it from this node's settings",
             );
         }
+    }
+}
+
+/// Returns what a problem of the cluster means for this node's set-up, if anything.
+fn verdict_on(problem: &health::Problem) -> Option<CheckResult> {
+    match problem.code.as_str() {
+        "membership_conflict" | "removed" => Some(Problem),
+        // Their text may quote the error of a backup job.
+        "backup_overdue" | "backup_corrupt" => None,
+        _ if problem.text.contains(health::OTHER_CLUSTER) => Some(Problem),
+        code => (code == "starting" || problem.disk.is_some()).then_some(Notice),
     }
 }
 

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorumfs_api::health::OTHER_CLUSTER;
 use quorumfs_proto::{ClusterId, Member};
 use quorumfs_runtime::tls::REVOKED;
 use quorumfs_runtime::{Step, StepResult};
@@ -227,7 +228,7 @@ fn stranger(answers: &[Result<Reply, String>], own: &Member, cluster: ClusterId)
     let first = strange.first()?;
     let other = first.cluster?;
     Some(format!(
-        "this node's data directory belongs to cluster {cluster}, but {} belongs to cluster {other}. If one of the two was made \
+        "this node's data directory belongs to cluster {cluster}, but {} {OTHER_CLUSTER} {other}. If one of the two was made \
          by `quorumfs-node recover`, keep every data directory, which may have the only replica of some data: leave the \
          recovered node running, stop the others, and run `quorumfs-node recover --rejoin` on them. Otherwise, keep this \
          directory too, and give this node the one that it had in that cluster, or a new one",

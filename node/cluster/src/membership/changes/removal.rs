@@ -161,8 +161,7 @@ impl MembershipChanges {
                 let departing = slots | &self.departing();
                 // A replacement that has just joined would be overlooked, and the cluster would give up votes
                 // and replicas.
-                let staying = &self.member_slots() - &departing;
-                if let Some(slot) = staying.iter().find(|slot| !table.members.contains_key(slot)) {
+                if let Some(slot) = self.unrecorded_member(&table, &departing) {
                     return Err(unavailable(format!(
                         "node {slot} has not reported its size yet: check that it runs, or remove it too"
                     )));
@@ -200,6 +199,12 @@ impl MembershipChanges {
         self.latest_table().await.map(|_| None)
     }
 
+    /// Returns a member that is not `departing`, and has no record in `table` yet.
+    fn unrecorded_member(&self, table: &LayoutTable, departing: &BTreeSet<Slot>) -> Option<Slot> {
+        let staying = &self.member_slots() - departing;
+        staying.into_iter().find(|slot| !table.members.contains_key(slot))
+    }
+
     /// Checks that the members that are not `departing` can hold the data.
     fn require_capacity(&self, table: &LayoutTable, departing: &BTreeSet<Slot>) -> Result<(), ChangeError> {
         let after = &with_leaving(table, departing);
@@ -234,10 +239,7 @@ impl MembershipChanges {
         let table = self.context.metadata.layout()?;
         let departing = slots | &self.departing();
         // The removal does not begin before such a member has a record, so it would not be overlooked.
-        if !(&self.member_slots() - &departing)
-            .iter()
-            .all(|slot| table.members.contains_key(slot))
-        {
+        if self.unrecorded_member(&table, &departing).is_some() {
             return None;
         }
         let after = with_leaving(&table, &departing);
