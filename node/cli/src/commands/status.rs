@@ -194,7 +194,6 @@ impl Status {
                 repair.unrepairable_snapshots.join(", ")
             ));
         } else if earlier > 0 {
-            // An older node names no snapshots.
             lines.push(format!(
                 "lost data in {earlier} removed or earlier versions of files; to clear this problem, delete the \
                  snapshots taken before the loss"

@@ -65,7 +65,7 @@ pub struct Plan {
 impl Inventory {
     pub fn read(node: &Node) -> anyhow::Result<Inventory> {
         Ok(Inventory {
-            machines: optional_list(node, "/machines")?,
+            machines: node.get("/machines")?,
             own: this_machine::identify().map(|this| this.machine.id.to_string()),
             thefts: node.get::<TheftsView>("/thefts")?.machines,
             members: node.get::<MembershipView>("/membership")?.members,
