@@ -1,7 +1,8 @@
 //! Feature levels, oldest first, each with the behavior that it introduces.
 //!
-//! A cluster runs at the highest level that all its members support. It uses no feature of a higher level,
-//! because every node must apply the log identically.
+//! A cluster runs at the highest level that all its members support, and at least at [`OLDEST`]. It uses no
+//! feature of a higher level, because every node must apply the log identically. The levels below `OLDEST`
+//! matter only for replaying old logs.
 
 /// All log entries up to `LogBody::Refuse`. A new cluster starts here, and its first leader raises the level
 /// immediately.
@@ -135,5 +136,7 @@ pub const MACHINES: u32 = 34;
 /// A deferred `Operation::SetAttributes` may extend a file that has no data. The setting `lock_timeout_s`.
 /// The cluster's webhook (`LogBody::SetWebhook` and the row `webhook` of `meta`).
 pub const SHARES: u32 = 35;
+/// The level of the previous release. A cluster serves nothing below it, and refuses the nodes that lack it.
+pub const OLDEST: u32 = SHARES;
 /// The highest level that this version supports.
 pub const NEWEST: u32 = SHARES;

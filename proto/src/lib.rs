@@ -39,6 +39,7 @@ pub mod outcome;
 pub mod path_lock;
 pub mod query;
 pub mod quota;
+pub mod release;
 pub mod rules;
 pub mod scope;
 pub mod settings;

@@ -8,14 +8,13 @@
 //! This module does not know how the leader executes a request.
 
 mod messages;
-pub mod older_rpcs;
 
 use std::error::Error as _;
 use std::time::{Duration, Instant};
 
 use quorumfs_consensus::Consensus;
 use quorumfs_consensus::transport::Purpose;
-use quorumfs_proto::{Member, NodeId, codec, level};
+use quorumfs_proto::{Member, NodeId, codec};
 use quorumfs_runtime::Retry;
 use quorumfs_wire::AdministerRequest;
 use quorumfs_wire::administer_response::Outcome;
@@ -140,9 +139,6 @@ async fn is_replaced(
 pub async fn send(context: &Context, member: &Member, request: &AdminRequest) -> Result<AdminResult, Status> {
     let peer = context.transport.member(member, Purpose::Control);
     let mut peer = peer.map_err(|error| Status::unavailable(error.to_string()))?;
-    if context.feature_level() < level::THEFT {
-        return older_rpcs::send(peer, request).await;
-    }
     let request = codec::encode(request);
     let response = peer.administer(AdministerRequest { request }).await?;
     match response.into_inner().outcome {

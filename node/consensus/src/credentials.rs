@@ -1,5 +1,4 @@
-//! The header in which the sender of a Raft request describes its history. Older releases neither send nor
-//! read it.
+//! The header in which the sender of a Raft request describes its history.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -29,7 +28,7 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Decodes the `header` of a request; `None` if an older release has sent it.
+    /// Decodes the `header` of a request; `None` if it has no valid credentials.
     pub fn of(header: &MetadataMap) -> Option<Credentials> {
         codec::decode(&header.get_bin(LINEAGE_KEY)?.to_bytes().ok()?).ok()
     }

@@ -6,7 +6,7 @@
 //!
 //! Two checks precede openraft. The header of each append stream, vote request and snapshot has the sender's
 //! lineage, which reveals a fork even if the logs were purged or use the same terms. The log IDs in each
-//! request reveal a fork that its sender has not committed yet, also if the sender is an older release.
+//! request reveal a fork that its sender has not committed yet.
 //!
 //! Invariants:
 //! - No request is accepted across a fork, in either direction.
@@ -64,6 +64,7 @@ impl Consensus {
         if self.has_diverged() {
             return Err(Status::failed_precondition(DIVERGED));
         }
+        self.refuse_outdated(vote)?;
         let applied = self.0.watched.borrow_watched().last_applied;
         let log = self.0.log.index();
         // A deposed leader may lack entries, and openraft refuses it anyway.

@@ -45,6 +45,7 @@ mod network;
 mod options;
 mod position;
 mod recover;
+pub mod releases;
 mod repeats;
 mod rescue;
 mod service;

@@ -35,7 +35,7 @@ use super::cutoff::{Cutoff, Overtaken};
 use super::fatal::FatalSignal;
 use super::heartbeats::{Heartbeats, LivenessEpoch, SlowLinks};
 use super::options::ConsensusOptions;
-use super::repeats::{Previous, REPEATS_KEY};
+use super::repeats::Previous;
 use super::snapshot::{INSTALL_TIMEOUT, PROGRESS_TIMEOUT, Snapshot, SnapshotData, SnapshotTraffic, parts};
 use super::types::{SnapshotMeta, TypeConfig, Vote, VoterId};
 use super::vote_request::WireVoteRequest;
@@ -87,7 +87,7 @@ pub fn from_wire<T: DeserializeOwned>(message: &wire::RaftMessage) -> Result<T, 
 #[derive(Clone)]
 pub struct NetworkFactory {
     id: VoterId,
-    transport: Arc<Transport>,
+    pub(super) transport: Arc<Transport>,
     introducer: Introducer,
     pub(super) traffic: SnapshotTraffic,
     /// Ends the replication streams that have blocked a log purge for too long.
@@ -181,13 +181,18 @@ pub struct PeerNetwork {
 }
 
 impl PeerNetwork {
-    fn peer(&self, purpose: Purpose) -> Result<Peer, Unreachable<TypeConfig>> {
+    /// Returns a client for the peer, once that has shown that it can read this node's log.
+    async fn peer(&self, purpose: Purpose) -> Result<Peer, Unreachable<TypeConfig>> {
+        let transport = &self.shared.transport;
         // The transport may have found the peer at a newer address than the one in the membership.
-        let peer = self
-            .shared
-            .transport
-            .peer_once_at(self.target.0, &self.addresses, purpose);
-        peer.map_err(|error| Unreachable::new(&error))
+        let peer = transport.peer_once_at(self.target.0, &self.addresses, purpose);
+        let peer = peer.map_err(|error| Unreachable::new(&error))?;
+        let checked = transport.releases.require_supported(self.target.0, peer.clone());
+        match tokio::time::timeout(APPEND_TIMEOUT, checked).await {
+            Ok(Ok(())) => Ok(peer),
+            Ok(Err(status)) => Err(Unreachable::new(&status)),
+            Err(elapsed) => Err(Unreachable::new(&elapsed)),
+        }
     }
 
     fn message(&self, body: impl Serialize) -> wire::RaftMessage {
@@ -235,7 +240,7 @@ impl PeerNetwork {
         Reply: DeserializeOwned,
         Call: Future<Output = Result<tonic::Response<wire::RaftMessage>, tonic::Status>>,
     {
-        let peer = self.peer(Purpose::Raft)?;
+        let peer = self.peer(Purpose::Raft).await?;
         let outcome = tokio::time::timeout(time_max, call(peer)).await;
         decode(
             outcome
@@ -257,17 +262,15 @@ impl PeerNetwork {
         let message = self.message(request);
         let mut channel = match channel {
             Some(mut channel) => {
-                let message = match &mut channel.previous_request {
-                    Some(previous) => previous.abbreviate(message),
-                    None => message,
-                };
+                let message = channel.previous_request.abbreviate(message);
                 channel.requests.try_send(message).ok()?;
                 channel
             }
             None => {
+                let mut previous_request = Previous::default();
                 let (requests, outgoing) = mpsc::channel(1);
-                requests.try_send(message).ok()?;
-                let mut peer = self.peer(Purpose::Raft).ok()?;
+                requests.try_send(previous_request.abbreviate(message)).ok()?;
+                let mut peer = self.peer(Purpose::Raft).await.ok()?;
                 let request = self
                     .shared
                     .introducer
@@ -275,10 +278,7 @@ impl PeerNetwork {
                 let opened = peer.append_entries(request).await.ok()?;
                 AppendChannel {
                     requests,
-                    previous_request: opened
-                        .metadata()
-                        .contains_key(REPEATS_KEY)
-                        .then(Previous::default),
+                    previous_request,
                     previous_reply: Previous::default(),
                     answers: opened.into_inner(),
                 }
@@ -295,8 +295,7 @@ impl PeerNetwork {
 pub struct AppendChannel {
     requests: mpsc::Sender<wire::RaftMessage>,
     answers: tonic::Streaming<wire::RaftMessage>,
-    /// `None` if the peer does not understand abbreviations.
-    previous_request: Option<Previous>,
+    previous_request: Previous,
     previous_reply: Previous,
 }
 
@@ -350,7 +349,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
             return Box::pin(std::future::ready(Ok(answers)));
         }
         Box::pin(async move {
-            let mut peer = self.peer(Purpose::Log)?;
+            let mut peer = self.peer(Purpose::Log).await?;
             let in_flight = Arc::new(AtomicU64::new(0));
             let to = self.target;
             let sent = in_flight.clone();
@@ -470,10 +469,10 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
                 NetworkError::from_string("only a snapshot that this node has built can be sent").into(),
             );
         };
+        let mut peer = self.peer(Purpose::Bulk).await?;
         let meta = snapshot.meta;
         let header = self.message(SnapshotHeader { vote, meta });
         let (mut sending, stream) = parts(header, held);
-        let mut peer = self.peer(Purpose::Bulk)?;
         let answer = pin!(peer.install_snapshot(self.shared.introducer.request(stream)));
         let stalled = stalled(sending.sent.clone(), &mut sending.reading, &self.shared.fatal);
         let outcome = tokio::select! {

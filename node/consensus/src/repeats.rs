@@ -4,13 +4,13 @@
 //! are most of the traffic of an idle cluster. An empty payload, which is not a valid encoding of anything,
 //! stands for the previous payload in the same direction.
 //!
-//! Older versions do not understand abbreviations. So a client abbreviates only if the server has set
-//! [`REPEATS_KEY`], and a server only after its client has done so.
+//! A server abbreviates only after its client has done so, because the replication stream does not expand
+//! abbreviations.
 
 use bytes::Bytes;
 use quorumfs_wire::RaftMessage;
 
-/// The key in the metadata of a response with which a server says that it understands abbreviations.
+/// The key in the metadata of a response without which a node of 0.5.0 sends every heartbeat in full.
 pub const REPEATS_KEY: &str = "quorumfs-repeats";
 /// The maximum size of a payload that is remembered, so that an idle stream does not keep a batch of entries
 /// in memory.

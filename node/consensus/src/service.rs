@@ -20,8 +20,7 @@ use super::network::{Addressed, SnapshotHeader, from_wire, to_wire};
 use super::repeats::{Previous, REPEATS_KEY};
 use super::rescue::rescue_content;
 use super::snapshot::{ReceiveError, Snapshot, SnapshotData, receive_header, receive_rows};
-use super::types::TypeConfig;
-use super::types::VoterId;
+use super::types::{TypeConfig, Vote, VoterId};
 use super::vote_request::WireVoteRequest;
 use quorumfs_metadata::{StorageFault, View};
 
@@ -145,7 +144,15 @@ impl Consensus {
     async fn admit_vote(&self, message: &wire::RaftMessage) -> Result<VoteRequest<TypeConfig>, Status> {
         let request: WireVoteRequest = body(self.0.id, message)?;
         self.0.intake.admit_vote().await;
-        Ok(request.for_voter(self.0.watched.borrow_watched().vote))
+        let request = request.for_voter(self.0.watched.borrow_watched().vote);
+        self.refuse_outdated(&request.vote)?;
+        Ok(request)
+    }
+
+    /// Fails if the candidate or leader of `vote` runs a release that is too old.
+    pub(super) fn refuse_outdated(&self, vote: &Vote) -> Result<(), Status> {
+        let releases = &self.0.network.transport.releases;
+        releases.refuse_outdated(vote.leader_id.voted_for.0)
     }
 
     /// Handles `TransferLeader`. A node whose state is unreliable refuses: openraft would campaign

@@ -25,6 +25,8 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Error, Uri};
 
+use crate::releases::Releases;
+
 /// The gRPC metadata key that carries the cluster ID in every request between nodes.
 pub const CLUSTER_KEY: &str = "quorumfs-cluster";
 
@@ -58,19 +60,22 @@ pub enum Purpose {
 /// A client of a peer that adds the cluster's id to every request.
 pub type Peer = PeerClient<InterceptedService<Channel, AddressHeaders>>;
 
-/// Adds [`CLUSTER_KEY`] and [`NODE_KEY`] to requests.
+/// Adds [`CLUSTER_KEY`] and [`NODE_KEY`] to requests, and fails those for an outdated member.
 #[derive(Clone, Debug)]
 pub struct AddressHeaders {
     cluster: Option<MetadataValue<Ascii>>,
-    node: Option<MetadataValue<Ascii>>,
+    node: Option<(NodeId, MetadataValue<Ascii>)>,
+    releases: Arc<Releases>,
 }
 
 impl Interceptor for AddressHeaders {
     fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
-        for (key, value) in [(CLUSTER_KEY, &self.cluster), (NODE_KEY, &self.node)] {
-            if let Some(value) = value {
-                request.metadata_mut().insert(key, value.clone());
-            }
+        if let Some(cluster) = &self.cluster {
+            request.metadata_mut().insert(CLUSTER_KEY, cluster.clone());
+        }
+        if let Some((node, value)) = &self.node {
+            self.releases.refuse_outdated(*node)?;
+            request.metadata_mut().insert(NODE_KEY, value.clone());
         }
         Ok(request)
     }
@@ -89,6 +94,8 @@ pub struct MemberAddress {
 /// The connections of this node to other nodes.
 #[derive(Debug, Default, quorumfs_macros::ThreadSafe)]
 pub struct Transport {
+    /// Which of the other nodes are too old to work with.
+    pub releases: Arc<Releases>,
     tls: Option<Arc<Certificates>>,
     cluster: Mutex<Option<ClusterId>>,
     places: Mutex<HashMap<NodeId, MemberAddress>>,
@@ -176,7 +183,8 @@ impl Transport {
         };
         let headers = AddressHeaders {
             cluster: self.cluster.lock().map(|id| header(id.to_string())),
-            node: node.map(|id| header(id.to_string())),
+            node: node.map(|id| (id, header(id.to_string()))),
+            releases: self.releases.clone(),
         };
         Ok(PeerClient::with_interceptor(channel, headers)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)

@@ -349,8 +349,7 @@ impl Node {
     /// Recommends a webhook for the cluster while a node's failure could go unreported.
     fn webhook_recommendation(&self) -> Option<String> {
         let parts = self.parts()?;
-        if parts.context.others().is_empty() || parts.context.feature_level() < quorumfs_proto::level::SHARES
-        {
+        if parts.context.others().is_empty() {
             return None;
         }
         self.notifier.lack_of_senders(&parts.health)
@@ -373,12 +372,10 @@ impl Node {
         )
     }
 
-    /// Recommends protecting snapshots from mounts, once all nodes support that.
+    /// Recommends protecting snapshots from mounts.
     fn snapshot_recommendation(&self) -> Option<String> {
         let view = self.parts()?.context.view();
-        let is_due = view.feature_level() >= quorumfs_proto::level::SPACE
-            && view.snapshot_settings().mounts_may_delete;
-        is_due.then(|| {
+        view.snapshot_settings().mounts_may_delete.then(|| {
             "root on any mount can delete automatic snapshots; to protect them from ransomware, run \
              `quorumfs snapshot settings --mounts-may-delete no`"
                 .to_string()

@@ -1,8 +1,7 @@
 //! Brings the uses of credentials that this node sees into the [record](quorumfs_metadata::machines).
 //!
 //! Invariants:
-//! - Noting a use never waits and never fails. It stays pending during an outage, and until all nodes are
-//!   upgraded.
+//! - Noting a use never waits and never fails. It stays pending during an outage.
 //! - The memory and the log entries are bounded for each credential.
 //! - An idle cluster sends no messages for this.
 
@@ -15,7 +14,7 @@ use parking_lot::Mutex;
 use quorumfs_metadata::machines::{Held, USES_MAX};
 use quorumfs_node_cluster::administration::{AdminRequest, ask_leader};
 use quorumfs_node_cluster::replication::Context;
-use quorumfs_proto::{Machine, level};
+use quorumfs_proto::Machine;
 use quorumfs_runtime::tls::fingerprint;
 use quorumfs_runtime::tls::issue::Subject;
 use quorumfs_runtime::{Step, StepResult, this_machine};
@@ -63,7 +62,7 @@ pub fn key_of(certificate: &[u8]) -> Option<Held> {
 }
 
 async fn record_pending((sightings, context): Parts) -> StepResult {
-    if context.feature_level() < level::MACHINES || context.consensus.why_not_participating().is_some() {
+    if context.consensus.why_not_participating().is_some() {
         return Ok(Step::Idle);
     }
     if let Some(this) = this_machine::identified() {
@@ -107,7 +106,7 @@ async fn record_unless_within(
         Some(known) => context.stamps.now().seconds.abs_diff(known.last.seconds) > age_max.as_secs(),
         None => uses.len() < USES_MAX,
     };
-    if is_due && context.feature_level() >= level::MACHINES {
+    if is_due {
         let asked = ask_leader(
             context,
             AdminRequest::NoteMachine(held, machine.clone()),

@@ -3,15 +3,10 @@
 //!
 //! A client authenticates its session once per stream, with the secret that it opened the session with. The
 //! metadata stores the secret's digest. Certificates are not used for this, because they can be renewed
-//! during a session. The sessions of older clients have no secret and are identified by ID alone.
-//!
-//! A session opened before all nodes supported keys gets its key at a keep-alive, but only on the stream that
-//! opened it. On any other stream, its client cannot be distinguished from one that has merely learned the
-//! session ID.
+//! during a session.
 //!
 //! A call on a stream that has not presented the secret is rejected. A stream remembers at most four
-//! sessions. If an older leader rejects `OpenSessionWithKey` as malformed, the client falls back to
-//! `OpenSession`.
+//! sessions.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -60,7 +55,7 @@ pub struct CallStream {
 pub enum Notice {
     /// Leases are recalled. The client may cache these new attributes of recalled directories.
     Recall(Recall, Vec<Attributes>),
-    /// A request to commit, with an occasion that newer clients act on.
+    /// A request to commit, with its occasion.
     Request(Recall, Occasion),
     /// The locks on a file have changed.
     ChangedLocks(InodeNumber),
@@ -93,8 +88,6 @@ pub struct Notices {
 struct Claim {
     session: SessionId,
     key: SessionKey,
-    /// Whether the session was opened on this stream, with this secret.
-    has_opened: bool,
 }
 
 impl CallStream {
@@ -146,25 +139,15 @@ impl CallStream {
             certificate: None,
         };
         let mut claims = self.claims.lock();
-        let has_opened = claims
-            .extract_if(.., |claim| claim.session == session)
-            .any(|earlier| earlier.key == key && earlier.has_opened);
+        claims.retain(|claim| claim.session != session);
         if claims.len() >= CLAIMS_MAX {
             claims.remove(0);
         }
         claims.push(Claim {
             session,
             key: key.clone(),
-            has_opened,
         });
         key
-    }
-
-    /// Records that this stream created `session`.
-    pub fn has_opened(&self, session: SessionId) {
-        for claim in &mut *self.claims.lock() {
-            claim.has_opened |= claim.session == session;
-        }
     }
 
     /// Checks against this node's metadata whether the stream may act for `session`. The outer error is a
@@ -187,8 +170,8 @@ impl CallStream {
             Some(key) if has_same_token && self.shows(session, &key) => {
                 self.proven.store(session.0, Ordering::Relaxed)
             }
-            // Not cached, because the session may get a key later.
-            None if has_same_token => {}
+            // The first releases stored no keys. Their sessions only wait to expire.
+            None => return Ok(Err(Refusal::UnknownSession)),
             _ => {
                 return Ok(Err(Refusal::Invalid {
                     reason: format!("session {session} belongs to another client"),
@@ -196,13 +179,6 @@ impl CallStream {
             }
         }
         Ok(Ok(()))
-    }
-
-    /// Returns the key for `session` if this stream created the session.
-    pub fn key_of_opened(&self, session: SessionId) -> Option<SessionKey> {
-        let claims = self.claims.lock();
-        let claim = claims.iter().find(|claim| claim.session == session)?;
-        claim.has_opened.then(|| claim.key.clone())
     }
 
     /// Whether this stream has presented the session's secret. The comparison runs in constant time.
@@ -285,25 +261,6 @@ mod tests {
             other.shows(SESSION, &SessionKey { certificate, ..key }),
             "opened by an earlier program"
         );
-    }
-
-    #[test]
-    fn keyless_session_needs_its_own_stream() {
-        let (opened, _) = CallStream::new(None, None);
-        let key = opened.key_of_new(SESSION, &SECRET);
-        assert_eq!(opened.key_of_opened(SESSION), None, "it was there before");
-        opened.has_opened(SESSION);
-        opened.hello(&hello(&SECRET.0));
-        assert_eq!(opened.key_of_opened(SESSION), Some(key));
-
-        // Another client knows the session's ID, but not its secret.
-        let (other, _) = CallStream::new(None, None);
-        other.hello(&hello(&[2; 32]));
-        assert_eq!(other.key_of_opened(SESSION), None);
-        other.key_of_new(SESSION, &SessionSecret([2; 32]));
-        assert_eq!(other.key_of_opened(SESSION), None);
-        opened.hello(&hello(&[2; 32]));
-        assert_eq!(opened.key_of_opened(SESSION), None, "another secret");
     }
 
     #[test]

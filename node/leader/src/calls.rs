@@ -21,7 +21,7 @@ use futures::future::OptionFuture;
 use quorumfs_consensus::Observer as _;
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites};
-use quorumfs_metadata::{Failure, LogBody, TokenId, View, level};
+use quorumfs_metadata::{Failure, LogBody, TokenId, View};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::command::Condition;
@@ -38,7 +38,7 @@ use quorumfs_wire::{CallRequest, LeaseGrant};
 use tracing::{debug, info, instrument, warn};
 
 use super::footprint;
-use super::leases::{Admission, LeaseCall, Leases, WriteOffer};
+use super::leases::{LeaseCall, Leases, WriteOffer};
 use super::names::NamesInUse;
 use super::read::ReadPath;
 use super::rewrite::Rewriter;
@@ -107,10 +107,7 @@ impl LeaderCalls {
             return Holding::Nothing;
         }
         // The remaining space of a quota is unknown while its usage is being counted.
-        if !request.takes_write_leases
-            || view.feature_level() < level::WRITE_LEASES
-            || view.counts_for_quotas()
-        {
+        if !request.takes_write_leases || view.counts_for_quotas() {
             Holding::Nothing
         } else if !request.holds_changes {
             Holding::NewFiles
@@ -157,7 +154,7 @@ impl LeaderCalls {
                 self.commit_for_snapshot(name).await?
             }
             [Operation::Snapshot(SnapshotAction::Create(name, _))] => {
-                // `mkdir` cannot report them, and an older mount could not decode them.
+                // `mkdir` cannot report them.
                 self.commit_for_snapshot(name).await?;
                 Vec::new()
             }
@@ -168,8 +165,7 @@ impl LeaderCalls {
         }
         let names = names_of(command);
         leases.note_use(session, names.iter().map(|(directory, _)| *directory));
-        let deferred = command.deferred_inodes();
-        let is_deferred = !deferred.is_empty();
+        let is_deferred = !command.deferred_inodes().is_empty();
         // A command that holds name locks waits for deferred changes, so deferred changes skip those locks;
         // otherwise the two would deadlock.
         let _used = if is_deferred {
@@ -177,13 +173,8 @@ impl LeaderCalls {
         } else {
             Some(self.names.take(names, command.finds_by_name()).await)
         };
-        let admission = if is_deferred && !request.takes_write_leases {
-            leases.admission_of_earlier_version(session)
-        } else {
-            Admission::InTurn
-        };
         let _needed = leases
-            .admit(session, admission, || self.concerned_by(session, command))
+            .admit(session, || self.concerned_by(session, command))
             .await;
         let reserved_bytes = footprint::reserved_bytes(command);
         let needs_reserve =
@@ -200,7 +191,7 @@ impl LeaderCalls {
                     footprint::is_confined_outside(&view, holder, trees.iter().copied())
                 })
             };
-            Some(leases.admit(SessionId(0), admission, needed).await)
+            Some(leases.admit(SessionId(0), needed).await)
         } else {
             None
         };
@@ -242,11 +233,7 @@ impl LeaderCalls {
                 return Ok((reply, None));
             }
         };
-        // A change to inodes that only its sender knows need not wait, which lets the sender's later changes
-        // commit in time.
-        if !(admission == Admission::First && shown.are_among(&deferred)) {
-            leases.settle(session, &shown, as_of).await;
-        }
+        leases.settle(session, &shown, as_of).await;
         if !locks.is_empty() {
             leases.settle(session, &ShownInodes::These(locks), as_of).await;
         }
@@ -280,7 +267,7 @@ impl LeaderCalls {
         let confined_s = (2 * settings.eviction_s).min(*WriteBackSettings::EVICTION_S.end());
         let patience = |session| {
             let view = self.context.view();
-            if view.feature_level() >= level::IDENTITIES && view.session_token(session).is_some() {
+            if view.session_token(session).is_some() {
                 Duration::from_secs(confined_s.into())
             } else {
                 Duration::MAX
@@ -322,7 +309,7 @@ impl LeaderCalls {
             (
                 used,
                 self.leases
-                    .admit(session, Admission::InTurn, || self.concerned_by(session, command))
+                    .admit(session, || self.concerned_by(session, command))
                     .await,
             )
         };
@@ -354,10 +341,9 @@ impl LeaderCalls {
     /// upload that has just been completed counts twice.
     async fn regain_quota(&self, quotas: &[InodeNumber], growth: Allowance) {
         let may_help = |view: View| {
-            view.feature_level() >= level::OBJECTS
-                && footprint::spaces(&view, quotas)
-                    .iter()
-                    .any(|space| !space.left.covers(growth))
+            footprint::spaces(&view, quotas)
+                .iter()
+                .any(|space| !space.left.covers(growth))
                 && matches!(view.is_removing_tree(), Ok(true))
         };
         for _ in 0..REGAINING_STEPS_MAX {
@@ -585,9 +571,7 @@ impl LeaderCalls {
                 ShownInodes::These(inodes)
             }
         };
-        let recalling = self
-            .leases
-            .admit(session, Admission::InTurn, || reachable.clone());
+        let recalling = self.leases.admit(session, || reachable.clone());
         drop(recalling.await);
     }
 }

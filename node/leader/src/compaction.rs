@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use quorumfs_metadata::{Failure, LogBody, Move, Plan, Prepared, Survey, SurveyCursor, View, level};
+use quorumfs_metadata::{Failure, LogBody, Move, Plan, Prepared, Survey, SurveyCursor, View};
 use quorumfs_node_storage::pacer::Pace;
 use quorumfs_planner::thresholds::BACKGROUND_PERCENT;
 use quorumfs_proto::{ChunkId, InodeNumber, Timestamp};
@@ -184,7 +184,7 @@ impl Compactor {
             return Ok(Step::Idle);
         }
         let mut result = Ok(());
-        if self.context().feature_level() >= level::SPACE && self.may_write() {
+        if self.may_write() {
             result = self.round(schedule).await;
         }
         self.rewriter.end_session_after(Duration::ZERO).await;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use quorumfs_metadata::{Failure, LeaseRecordChange, LogBody, View, level};
+use quorumfs_metadata::{Failure, LeaseRecordChange, LogBody, View};
 use quorumfs_proto::SessionId;
 use quorumfs_proto::limits::LEASE_MS;
 use quorumfs_runtime::{Step, StepResult};
@@ -83,17 +83,15 @@ async fn check(leader: &LeaderCalls, step: Duration, trims: bool) -> Result<(), 
             evict(leader, &view, session, silence).await?;
         }
     }
-    if view.feature_level() >= level::FAILOVER {
-        for (session, silence) in leader.sessions.presence.silent_for(eviction_time / 2) {
-            if holders.iter().any(|(holder, _)| *holder == session) || !is_mount(&view, session)? {
-                continue;
-            }
-            if silence >= eviction_time {
-                evict(leader, &view, session, silence).await?;
-            } else {
-                // The eviction time may be shorter than the interval of keep-alives.
-                leader.sessions.request_keep_alive(session);
-            }
+    for (session, silence) in leader.sessions.presence.silent_for(eviction_time / 2) {
+        if holders.iter().any(|(holder, _)| *holder == session) || !is_mount(&view, session)? {
+            continue;
+        }
+        if silence >= eviction_time {
+            evict(leader, &view, session, silence).await?;
+        } else {
+            // The eviction time may be shorter than the interval of keep-alives.
+            leader.sessions.request_keep_alive(session);
         }
     }
     if trims {

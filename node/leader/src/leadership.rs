@@ -294,8 +294,7 @@ impl Leadership {
         // Only this node may get the request, because any other leader would begin another transfer.
         let call = administration::send(&self.context, leader, &request);
         match tokio::time::timeout(TAKEOVER_TIMEOUT, call).await {
-            // Only an older release refuses, and that has no automatic rule.
-            Ok(Ok(Ok(_) | Err(AdminError::Refused(_)))) => Ok(()),
+            Ok(Ok(Ok(_))) => Ok(()),
             Ok(Ok(Err(AdminError::NotLeader(_)))) => Err("it no longer leads".to_string()),
             Ok(Ok(Err(error))) => Err(error.to_string()),
             Ok(Err(status)) => Err(status.message().to_string()),

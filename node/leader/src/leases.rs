@@ -466,16 +466,11 @@ impl Leases {
     /// Waits until no other session has deferred changes to the inodes that a command of `session` affects.
     /// `concerned` computes those inodes, and is called again after each wait because committed changes can
     /// alter the set.
-    pub async fn admit(
-        &self,
-        session: SessionId,
-        admission: Admission,
-        concerned: impl Fn() -> ShownInodes,
-    ) -> NeededInodes<'_> {
+    pub async fn admit(&self, session: SessionId, concerned: impl Fn() -> ShownInodes) -> NeededInodes<'_> {
         let mut inodes = concerned();
         let mut needed = self.need(session, &inodes);
         loop {
-            self.wait(|state| state.recall_writes(session, &inodes, admission, self.now()))
+            self.wait(|state| state.recall_writes(session, &inodes, self.now()))
                 .await;
             let before = std::mem::replace(&mut inodes, concerned());
             if inodes == before {
@@ -483,15 +478,6 @@ impl Leases {
             }
             // The earlier guard is dropped after this one exists, so that nothing is granted in between.
             needed = self.need(session, &inodes);
-        }
-    }
-
-    /// Returns how to admit deferred changes from a mount that runs an older version.
-    pub fn admission_of_earlier_version(&self, session: SessionId) -> Admission {
-        if self.state.lock().table.has_inherited(session, self.now()) {
-            Admission::First
-        } else {
-            Admission::InTurn
         }
     }
 
@@ -504,8 +490,7 @@ impl Leases {
         shown: &ShownInodes,
         as_of: u64,
     ) -> Option<NeededInodes<'_>> {
-        let must_wait =
-            |state: &mut State| state.recall_writes(session, shown, Admission::InTurn, self.now());
+        let must_wait = |state: &mut State| state.recall_writes(session, shown, self.now());
         {
             let mut state = self.state.lock();
             if must_wait(&mut state).is_none() && !state.table.may_lack_names(as_of) {
@@ -530,7 +515,11 @@ impl Leases {
     /// Recalls all write leases, and does not wait for them.
     pub fn recall_all_writes(&self) {
         let mut state = self.state.lock();
-        state.recall_writes(SessionId(0), &ShownInodes::Any, Admission::First, self.now());
+        let mut recalls = Vec::new();
+        state
+            .table
+            .recall_known_writes(SessionId(0), &ShownInodes::Any, self.now(), &mut recalls);
+        state.send_all(recalls);
     }
 
     /// Keeps other sessions from getting write leases on `inodes`.
@@ -771,18 +760,9 @@ impl State {
 
     /// Recalls other sessions' write leases on the `needed` inodes. Returns when to check again, or `None` if
     /// no such leases remain.
-    fn recall_writes(
-        &mut self,
-        session: SessionId,
-        needed: &ShownInodes,
-        admission: Admission,
-        now: Time,
-    ) -> Option<Time> {
+    fn recall_writes(&mut self, session: SessionId, needed: &ShownInodes, now: Time) -> Option<Time> {
         let mut recalls = Vec::new();
-        let until = match admission {
-            Admission::InTurn => self.table.recall_writes(session, needed, now, &mut recalls),
-            Admission::First => self.table.recall_known_writes(session, needed, now, &mut recalls),
-        };
+        let until = self.table.recall_writes(session, needed, now, &mut recalls);
         self.send_all(recalls);
         until
     }
@@ -793,16 +773,6 @@ impl State {
         self.send_all(recalls);
         must_wait.then_some(now + OPTIONS.length)
     }
-}
-
-/// Whether a command waits for leases that earlier leaders granted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Admission {
-    /// The command waits.
-    InTurn,
-    /// The command does not wait, because its sender deferred it under a write lease that an older version
-    /// granted without recording it. All other sessions wait for that sender.
-    First,
 }
 
 /// The write leases that a response grants if they are available.

@@ -26,5 +26,4 @@ pub mod rewrite;
 pub mod sessions;
 pub mod snapshots;
 pub mod space_advice;
-mod support;
 pub mod write;

@@ -19,7 +19,6 @@ use tracing::warn;
 
 use super::calls::LeaderCalls;
 use super::footprint::is_confined_elsewhere;
-use super::leases::Admission;
 use crate::call_stream::Occasion;
 
 /// The time in which a mount may commit its buffered data before it is evicted or fenced, or its token is
@@ -40,7 +39,7 @@ pub fn create_token(leader: Arc<LeaderCalls>, id: TokenId, mut token: MountToken
     ToEnd::new(async move {
         let _all_needed = leader
             .leases
-            .admit(SessionId(0), Admission::InTurn, || {
+            .admit(SessionId(0), || {
                 let view = leader.context.view();
                 leader.leases.needed_for_trees(&[], |holder| {
                     is_confined_elsewhere(&view, holder, InodeNumber::ROOT, &token.directory)

@@ -34,7 +34,7 @@ use self::presence::Presence;
 use self::restore_tokens::RestoreTokens;
 use crate::call_stream::CallStream;
 use crate::client_connection::ClientConnection;
-use quorumfs_metadata::{Failure, LogBody, UnlinkedReply, View, level};
+use quorumfs_metadata::{Failure, LogBody, UnlinkedReply, View};
 use quorumfs_node_cluster::replication::Context;
 
 /// Interval at which the leader checks sessions while entries are applied, or a session is silent or owes a
@@ -72,7 +72,7 @@ const SILENT: &str = "it sent no keep-alive in time";
 pub(super) const RECLAIM_WORK_MAX: u32 = 1024;
 /// Number of directory entries that one command counts for quotas.
 const COUNTED_ENTRIES_MAX: u32 = 4096;
-/// Limits for feature levels below [`level::BOUNDED_WORK`]: inodes reclaimed in one check, extents of an
+/// Limits for the orphans that the first releases have left: inodes reclaimed in one check, extents of an
 /// inode freed by one command, and concurrent commands.
 const RECLAIM_INODES_MAX: usize = 256;
 const RECLAIM_EXTENTS_MAX: u32 = 4096;
@@ -233,32 +233,10 @@ impl SessionTracker {
             contact.nudges = stream.nudges();
             contact.trust = request.trust.as_ref().map(bounded);
         }
-        self.give_key(view, session, stream)
-            .await
-            .map_err(Refusal::unavailable)?;
         if view.silence_ms(session) > 0 {
             let silences = vec![(session, 0)];
             self.context.propose(LogBody::NoteSilences { silences }).await?;
         }
-        Ok(())
-    }
-
-    /// Records the key of a session that was opened before all nodes supported keys. Does nothing unless
-    /// `stream` opened the session.
-    async fn give_key(&self, view: &View, session: SessionId, stream: &CallStream) -> Result<(), Failure> {
-        if view.feature_level() < level::BOUNDED_WORK || view.session_key(session)?.is_some() {
-            return Ok(());
-        }
-        let (Some(key), Some(record)) = (stream.key_of_opened(session), view.session(session)?) else {
-            return Ok(());
-        };
-        let description = record.description;
-        self.propose_some(LogBody::OpenSessionWithKey {
-            session,
-            description,
-            key,
-        })
-        .await;
         Ok(())
     }
 
@@ -370,7 +348,7 @@ impl SessionTracker {
         let view = self.context.view();
         let to_ask = view.sessions_to_ask()?;
         let pause = Duration::from_millis(view.living_count() as u64 * 1_000 / ASKED_PER_S_MAX);
-        if view.feature_level() >= level::BOUNDED_WORK && term.asked_at.elapsed() >= pause {
+        if term.asked_at.elapsed() >= pause {
             term.asked_at = Instant::now();
             for session in &to_ask {
                 self.request_keep_alive(*session);
@@ -428,7 +406,7 @@ impl SessionTracker {
         for (session, reason) in over {
             let record = view.session(session)?;
             let description = record.map(|record| record.description).unwrap_or_default();
-            let ending = if reason == SILENT && view.feature_level() >= level::ABSENCES {
+            let ending = if reason == SILENT {
                 LogBody::ExpireSession { session }
             } else {
                 LogBody::EndSession { session }
@@ -439,7 +417,7 @@ impl SessionTracker {
                 self.freeable.notify_one();
             }
         }
-        if !silences.is_empty() && view.feature_level() >= level::BOUNDED_WORK {
+        if !silences.is_empty() {
             self.propose_some(LogBody::NoteSilences { silences }).await;
         }
         Ok(())
@@ -525,24 +503,22 @@ impl SessionTracker {
     async fn reclaim(self: Arc<Self>) -> StepResult {
         let began = Instant::now();
         let view = self.context.view();
-        if view.feature_level() >= level::BOUNDED_WORK {
-            let work_max = RECLAIM_WORK_MAX;
-            let entries_max = COUNTED_ENTRIES_MAX;
-            let step = if view.has_reclaimable()? {
-                Some(LogBody::Reclaim { work_max })
-            } else {
-                view.counts_for_quotas()
-                    .then_some(LogBody::CountForQuotas { entries_max })
-            };
-            if let Some(step) = step {
-                if !self.propose_some(step).await {
-                    return Ok(Step::Idle);
-                }
-                return Ok(Step::Rest(began.elapsed()));
-            }
-            if !view.has_orphans()? {
+        let work_max = RECLAIM_WORK_MAX;
+        let entries_max = COUNTED_ENTRIES_MAX;
+        let step = if view.has_reclaimable()? {
+            Some(LogBody::Reclaim { work_max })
+        } else {
+            view.counts_for_quotas()
+                .then_some(LogBody::CountForQuotas { entries_max })
+        };
+        if let Some(step) = step {
+            if !self.propose_some(step).await {
                 return Ok(Step::Idle);
             }
+            return Ok(Step::Rest(began.elapsed()));
+        }
+        if !view.has_orphans()? {
+            return Ok(Step::Idle);
         }
         let commands = view.reclaimable(RECLAIM_INODES_MAX)?.into_iter().map(|inode| {
             self.propose_some(LogBody::ReclaimUnlinked {

@@ -41,10 +41,9 @@ use tracing::{debug, warn};
 use self::chain::{Head, Replicator};
 use self::holders::Holders;
 use super::leases::Leases;
-use super::support::{Support, support_of};
 use crate::metrics::Metrics;
 use quorumfs_consensus::ProposeError;
-use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, SessionKey, Token, TokenId, TooFragmented, level};
+use quorumfs_metadata::{ApplyResult, LogBody, LogCommand, SessionKey, Token, TokenId, TooFragmented};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_cluster::replication::peers::STALL_TIME;
 use quorumfs_node_cluster::replication::recovery::Recovery;
@@ -230,12 +229,10 @@ impl WritePath {
                 reason: format!("the command is out of bounds: {error}"),
             }));
         }
-        match support_of(command, self.context.feature_level()) {
-            Support::Full => {}
-            Support::Later => {
-                return Ok(Refusal::unavailable("not all members are known to run this version yet").into());
-            }
-            Support::None => return Ok(self.reject(request, FsError::NotSupported).await),
+        // Callers pass this error on, until the last member has been upgraded.
+        let level = self.context.feature_level();
+        if command.signatures().any(|signature| signature.level > level) {
+            return Ok(self.reject(request, FsError::NotSupported).await);
         }
         let stored = stored_chunks(&mutation);
         let reserved_bytes = self.space.newly_reserved_bytes(command);
@@ -341,35 +338,28 @@ impl WritePath {
         self.decide(Grant::FreeSpace, body, &[]).await
     }
 
-    /// Opens a session. If `key` is given, it is stored to authenticate the session's client. A session with
-    /// a mount `token` needs a key.
+    /// Opens a session, and stores `key` to authenticate the session's client.
     pub async fn open_session(
         &self,
         session: SessionId,
         mut description: String,
-        key: Option<SessionKey>,
+        key: SessionKey,
         token: Option<TokenId>,
     ) -> ClientResponse {
         // Limit the length: the description must be stored even on a full disk.
         description.truncate(description.floor_char_boundary(SESSION_DESCRIPTION_BYTES_MAX));
-        let has_keys = self.context.feature_level() >= level::BOUNDED_WORK;
-        let body = match (key, token) {
-            (Some(key), Some(token)) => LogBody::OpenScopedSession {
+        let body = match token {
+            Some(token) => LogBody::OpenScopedSession {
                 session,
                 description,
                 key,
                 token,
             },
-            (None, Some(_)) => {
-                let reason = String::from("a session with a mount token needs a secret");
-                return Refusal::Invalid { reason }.into();
-            }
-            (Some(key), None) if has_keys => LogBody::OpenSessionWithKey {
+            None => LogBody::OpenSessionWithKey {
                 session,
                 description,
                 key,
             },
-            (_, None) => LogBody::OpenSession { session, description },
         };
         match self.propose(body).await {
             ClientResponse::Outcome(Err(FsError::NoSpace)) => {
@@ -386,18 +376,11 @@ impl WritePath {
     /// Sets the number of replicas of each chunk. The effective number is limited by the number of nodes that
     /// store data.
     pub async fn set_replicas(&self, replicas: u8) -> ClientResponse {
-        // Below this level the command has no effect.
-        if self.context.feature_level() < level::AUDITS {
-            return Refusal::unavailable("not all members are known to support chunk placement yet").into();
-        }
         self.propose(LogBody::SetReplicas { replicas }).await
     }
 
     /// Creates, replaces or revokes an HTTP API token.
     pub async fn set_token(&self, id: TokenId, token: Option<Token>) -> ClientResponse {
-        if self.context.feature_level() < level::TOKENS {
-            return Refusal::unavailable("not all members are known to support tokens yet").into();
-        }
         self.propose(LogBody::SetToken { id, token }).await
     }
 
@@ -413,9 +396,6 @@ impl WritePath {
 
     /// Ends the session of a client that is exiting.
     pub async fn close_session(&self, session: SessionId) -> ClientResponse {
-        if self.context.feature_level() < level::FAILOVER {
-            return self.end_session(session).await;
-        }
         self.propose(LogBody::CloseSession { session }).await
     }
 
@@ -431,6 +411,7 @@ impl WritePath {
         body: LogBody,
         stored: &[ChunkId],
     ) -> Result<ApplyResult, ProposeError> {
+        self.context.first_raise().await?;
         let stamp = self.context.stamps.stamp().await;
         let inline_bytes = match &body {
             LogBody::Call(mutation) => mutation.command.inline_bytes() as u64,

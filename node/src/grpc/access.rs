@@ -12,7 +12,7 @@
 //! A token confines its client even with a certificate, or without TLS. A call on an inode outside the
 //! token's directory fails with `Stale`. `unlinked` lists no such inode, and a recall has no names of a
 //! directory that has been moved outside. An open stream ends at most about a second after its token has
-//! stopped working. An older node rejects the TLS handshake of a client without a certificate.
+//! stopped working.
 //!
 //! With TLS, `AdministerSnapshots`, `SetObject` and the condition `Completing` need the certificate of a node
 //! or an administrator. No mount token permits the queries, operations and conditions of S3.

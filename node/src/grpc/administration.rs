@@ -7,7 +7,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorumfs_metadata::{LogBody, level};
+use quorumfs_metadata::LogBody;
 use quorumfs_node_cluster::administration::{AdminError, AdminRequest, AdminResult};
 use quorumfs_node_cluster::membership::changes::{DataLoss, UnknownSlots};
 use quorumfs_node_leader::calls::LeaderCalls;
@@ -24,7 +24,7 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
     let changes = &parts.membership_changes;
     let rebalancer = &parts.rebalancer;
     let mut reply = AdminReply::default();
-    parts.context.first_raise().await;
+    parts.context.first_raise().await.map_err(Refusal::from)?;
     match request {
         AdminRequest::AddMember(address) => {
             changes.invite(&address).await?;
@@ -81,12 +81,7 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
         AdminRequest::BeginAudit => parts.auditor.begin().await.map_err(Refusal::from)?,
         AdminRequest::SetToken(id, token) => committed(parts.write_path.set_token(id, token).await)?,
         AdminRequest::SetTokenWithOwner(id, token, owner) => {
-            commit(
-                parts,
-                level::TEAMS,
-                LogBody::SetTokenWithOwner { id, token, owner },
-            )
-            .await?;
+            commit(parts, LogBody::SetTokenWithOwner { id, token, owner }).await?;
         }
         AdminRequest::CreateMountToken(id, token) => {
             mounts::create_token(leader(parts).await?.clone(), id, token).await??;
@@ -111,44 +106,34 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
             backups::change_job(leader(parts).await?, id, change).await??;
         }
         AdminRequest::ChangeIdentities(next) => {
-            commit(
-                parts,
-                level::IDENTITIES,
-                LogBody::ChangeIdentities(Box::new(next)),
-            )
-            .await?;
+            commit(parts, LogBody::ChangeIdentities(Box::new(next))).await?;
         }
         AdminRequest::ChangeCredentials(identities, credentials) => {
             let body = LogBody::ChangeCredentials {
                 identities: Box::new(identities),
                 credentials: Box::new(credentials),
             };
-            commit(parts, level::THEFT, body).await?;
+            commit(parts, body).await?;
         }
         AdminRequest::SetProvenance(id, provenance) => {
-            commit(parts, level::THEFT, LogBody::SetProvenance { id, provenance }).await?;
+            commit(parts, LogBody::SetProvenance { id, provenance }).await?;
         }
         AdminRequest::NoteMachine(held, machine) => {
-            commit(parts, level::MACHINES, LogBody::NoteMachine { held, machine }).await?;
+            commit(parts, LogBody::NoteMachine { held, machine }).await?;
         }
-        AdminRequest::FenceMachine(machine, true) if parts.context.feature_level() >= level::MACHINES => {
+        AdminRequest::FenceMachine(machine, true) => {
             for ended in mounts::fence_machine(leader(parts).await?, machine).await?? {
                 node.metrics().mounts.closed(ended);
             }
         }
         AdminRequest::FenceMachine(machine, is_fenced) => {
-            commit(
-                parts,
-                level::MACHINES,
-                LogBody::FenceMachine { machine, is_fenced },
-            )
-            .await?;
+            commit(parts, LogBody::FenceMachine { machine, is_fenced }).await?;
         }
         AdminRequest::SetContactKey(id, key) => {
-            commit(parts, level::MACHINES, LogBody::SetContactKey { id, key }).await?;
+            commit(parts, LogBody::SetContactKey { id, key }).await?;
         }
         AdminRequest::SetWebhook(url) => {
-            commit(parts, level::SHARES, LogBody::SetWebhook(url)).await?;
+            commit(parts, LogBody::SetWebhook(url)).await?;
         }
     }
     Ok(reply)
@@ -157,23 +142,13 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
 /// Checks that this node leads, and initializes the lease table for its term.
 async fn leader(parts: &Components) -> Result<&Arc<LeaderCalls>, AdminError> {
     parts.read_path.must_lead()?;
-    // A new leader knows the feature level only after the barrier in this call.
     parts.calls.enter_term().await?;
-    if parts.context.feature_level() < level::MOUNT_TOKENS {
-        return Err(AdminError::unavailable(
-            "not all members are known to support mount tokens yet",
-        ));
-    }
     Ok(&parts.calls)
 }
 
-/// Commits `body`, which members below the feature level `since` could not decode.
-async fn commit(parts: &Components, since: u32, body: LogBody) -> Result<(), AdminError> {
-    let leader = leader(parts).await?;
-    if parts.context.feature_level() < since {
-        return Err(FsError::NotSupported.into());
-    }
-    Ok(mounts::commit(leader, body).await??)
+/// Commits `body`. A body that the previous release cannot decode must be refused here below its feature level.
+async fn commit(parts: &Components, body: LogBody) -> Result<(), AdminError> {
+    Ok(mounts::commit(leader(parts).await?, body).await??)
 }
 
 /// Interprets the write path's response to a setting or an API token.

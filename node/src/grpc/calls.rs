@@ -6,12 +6,14 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorumfs_api::load::location_and_version;
 use quorumfs_api::metrics::Origin;
-use quorumfs_metadata::{Failure, SessionKey, TokenId, UnlinkedReply, View, level};
+use quorumfs_metadata::{Failure, SessionKey, TokenId, UnlinkedReply, View};
 use quorumfs_proto::call::SessionState;
 use quorumfs_proto::command::Signature;
 use quorumfs_proto::{
     ClientRequest, ClientResponse, FsError, InodeNumber, Operation, Refusal, SessionId, Timestamp, codec,
+    release,
 };
 use quorumfs_runtime::tls::fingerprints_in;
 use quorumfs_wire as wire;
@@ -76,6 +78,10 @@ pub(super) async fn answer(
     let began = Instant::now();
     let executed = async {
         let parts = node.ready().map_err(Refusal::unavailable)?;
+        if is_of_outdated_mount(&call, &request) {
+            let reason = release::refusal("this mount");
+            return Err(Refusal::Invalid { reason });
+        }
         if let Some(confinement) = &caller.confinement {
             admit_confined(parts, confinement, &call, &mut request)?;
         }
@@ -108,8 +114,7 @@ pub(super) async fn answer(
             .parts()
             .and_then(|parts| parts.context.stamps.time_for_clients());
         response.clock_ns = time.map_or(0, Timestamp::unix_ns);
-        if request.validates_files
-            && request.takes_leases
+        if request.takes_leases
             && let Some(parts) = node.parts()
         {
             response.report = parts.calls.report(session, reply);
@@ -127,15 +132,9 @@ pub(super) async fn answer(
             if is_close {
                 metrics.mounts.closed(session);
             } else if let Some(statistics) = request.statistics {
-                let mut description = description_of(node, session).unwrap_or_default();
-                // Every version that is able to defer changes safely also sets this field, even on a
-                // read-only mount.
-                if !request.accepts_partial_listings {
-                    description.push_str(OUTDATED_MOUNT);
-                }
                 metrics.mounts.heard(
                     session,
-                    description,
+                    description_of(node, session).unwrap_or_default(),
                     token_name_of(node, session),
                     statistics.into(),
                     request.certificate_ends_unix_s,
@@ -144,6 +143,17 @@ pub(super) async fn answer(
         }
     }
     response
+}
+
+/// Whether `call` comes from a mount that is too old to be served. One that validates its files keeps the
+/// session that it has, so that it can still commit its changes.
+fn is_of_outdated_mount(call: &ClientRequest, request: &wire::CallRequest) -> bool {
+    match call {
+        ClientRequest::OpenSessionWithKey { description, .. } if description.starts_with("mount on ") => {
+            !release::is_supported(location_and_version(description).1)
+        }
+        _ => request.takes_leases && !request.validates_files,
+    }
 }
 
 /// Checks that a mount token is still valid, and that its holder does not pose as one of the nodes' own
@@ -185,14 +195,9 @@ fn visible(
     view.only_in_scope(token, inodes)
 }
 
-/// Appended to the description of a mount that is not allowed to defer changes because it predates recorded
-/// write leases.
-const OUTDATED_MOUNT: &str =
-    ": slow, because its version is older than the nodes'; upgrade it, then unmount and mount again";
-
 /// Returns whether a session belongs to a mount or a node; reads the metadata once for each session.
 pub(super) fn origin_of(node: &Node, session: SessionId) -> Origin {
-    // Peers and older clients do not send a session ID.
+    // Peers do not send a session ID.
     node.metrics().origin(session, || match session.0 {
         0 => None,
         _ => description_of(node, session),
@@ -235,7 +240,7 @@ impl Execution<'_> {
             request,
         } = *self;
         parts.read_path.must_lead()?;
-        parts.context.first_raise().await;
+        parts.context.first_raise().await?;
         let _waiting = may_wait_for_others(&call)
             .then(|| stream.admit_waiting())
             .transpose()?;
@@ -295,11 +300,14 @@ impl Execution<'_> {
                 parts.leases.returned(session, number, &released);
                 Ok(ClientResponse::Session(SessionState::default()))
             }
-            ClientRequest::OpenSession { description, .. } => self.open_session(description, None).await,
+            ClientRequest::OpenSession { .. } => {
+                let reason = release::refusal("this mount");
+                Err(Refusal::Invalid { reason })
+            }
             ClientRequest::OpenSessionWithKey {
                 description, secret, ..
             } => {
-                self.open_session(description, Some(stream.key_of_new(session, &secret)))
+                self.open_session(description, stream.key_of_new(session, &secret))
                     .await
             }
             ClientRequest::CloseSession { .. } => {
@@ -369,10 +377,7 @@ impl Execution<'_> {
     /// [`Refusal`] if this node cannot be confirmed as leader.
     async fn begin_lease_call(&self) -> Result<Option<LeaseCall>, Refusal> {
         let Execution { parts, request, .. } = *self;
-        parts
-            .sessions
-            .presence
-            .heard(self.session, request.validates_files);
+        parts.sessions.presence.heard(self.session);
         parts.calls.enter_term().await?;
         let term = parts.context.consensus.term();
         let expire_in_ms = if request.lease_term == term {
@@ -390,11 +395,7 @@ impl Execution<'_> {
         }))
     }
 
-    async fn open_session(
-        &self,
-        description: String,
-        key: Option<SessionKey>,
-    ) -> Result<ClientResponse, Refusal> {
+    async fn open_session(&self, description: String, key: SessionKey) -> Result<ClientResponse, Refusal> {
         let Execution {
             parts,
             stream,
@@ -405,16 +406,11 @@ impl Execution<'_> {
         // Enter the term before the session exists. It has no leases from an earlier leader, so calls should
         // not wait for it.
         parts.calls.enter_term().await?;
-        let known = parts.context.view().session(session);
         let reply = parts
             .write_path
             .open_session(session, description.clone(), key, stream.token())
             .await;
         if matches!(reply, ClientResponse::Session(_)) {
-            // If the session exists already, another client may have opened it.
-            if matches!(known, Ok(None)) {
-                stream.has_opened(session);
-            }
             self.caller.node.metrics().opened(session, &description);
             parts.sessions.note_call(session, stream);
         }
@@ -459,7 +455,6 @@ impl Execution<'_> {
             }
         }
         if request.answers_unlinked
-            && view.feature_level() >= level::BOUNDED_WORK
             && let Some(page) = view
                 .unlinked_page(session, UNLINKED_ASKED_MAX)
                 .map_err(unreadable)?

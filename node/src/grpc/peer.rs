@@ -8,12 +8,10 @@ use std::sync::Arc;
 
 use super::connections::reports_for;
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use quorumfs_api::health::OTHER_CLUSTER;
 use quorumfs_content::ContentError;
 use quorumfs_flow::Activity;
-use quorumfs_node_cluster::administration::older_rpcs::OlderRequest;
-use quorumfs_node_cluster::administration::{AdminError, AdminRequest, AdminResult};
+use quorumfs_node_cluster::administration::AdminError;
 use quorumfs_node_cluster::replication::ReplicaCheck;
 use quorumfs_node_cluster::replication::messages::{get_error, get_response, put_status, requested_range};
 use quorumfs_node_cluster::replication::peers::VERIFY_IDS_MAX;
@@ -110,19 +108,6 @@ impl PeerService {
             ))),
             _ => Ok(consensus),
         }
-    }
-
-    /// The future is boxed, so that it is compiled once for all RPCs.
-    fn execute<'a>(&'a self, parts: &'a Components, request: AdminRequest) -> BoxFuture<'a, AdminResult> {
-        Box::pin(administration::execute(&self.node, parts, request))
-    }
-
-    async fn serve_older<R: OlderRequest>(&self, request: Request<R>) -> Rpc<R::Response> {
-        let parts = self.admit(&request)?;
-        let older = request.into_inner();
-        let request = older.translate()?;
-        let result = self.execute(parts, request).await;
-        older.respond(result).map(Response::new)
     }
 }
 
@@ -289,7 +274,7 @@ impl Peer for PeerService {
         let parts = self.admit(&request)?;
         let request = codec::decode(&request.get_ref().request)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let outcome = match self.execute(parts, request).await {
+        let outcome = match Box::pin(administration::execute(&self.node, parts, request)).await {
             Ok(reply) => Outcome::Reply(reply),
             Err(error) => Outcome::Error(codec::encode(&error)),
         };
@@ -298,65 +283,17 @@ impl Peer for PeerService {
         }))
     }
 
-    async fn add_member(&self, request: Request<wire::AddMemberRequest>) -> Rpc<wire::AddMemberResponse> {
-        self.serve_older(request).await
-    }
-
-    async fn remove_members(
-        &self,
-        request: Request<wire::RemoveMembersRequest>,
-    ) -> Rpc<wire::RemoveMembersResponse> {
-        self.serve_older(request).await
-    }
-
-    async fn set_replicas(
-        &self,
-        request: Request<wire::SetReplicasRequest>,
-    ) -> Rpc<wire::SetReplicasResponse> {
-        self.serve_older(request).await
-    }
-
-    async fn change_layout(
-        &self,
-        request: Request<wire::ChangeLayoutRequest>,
-    ) -> Rpc<wire::ChangeLayoutResponse> {
-        self.serve_older(request).await
-    }
-
-    async fn move_leadership(
-        &self,
-        request: Request<wire::MoveLeadershipRequest>,
-    ) -> Rpc<wire::MoveLeadershipResponse> {
-        self.serve_older(request).await
-    }
-
-    async fn begin_audit(&self, request: Request<wire::BeginAuditRequest>) -> Rpc<wire::BeginAuditResponse> {
-        self.serve_older(request).await
-    }
-
-    async fn set_token(&self, request: Request<wire::SetTokenRequest>) -> Rpc<wire::SetTokenResponse> {
-        self.serve_older(request).await
-    }
-
-    async fn administer_mounts(
-        &self,
-        request: Request<wire::AdministerMountsRequest>,
-    ) -> Rpc<wire::AdministerMountsResponse> {
-        self.serve_older(request).await
-    }
-
     async fn content_complete(
         &self,
         request: Request<wire::ContentCompleteRequest>,
     ) -> Rpc<wire::ContentCompleteResponse> {
         let parts = self.admit(&request)?;
         let wire::ContentCompleteRequest {
-            voters,
             through_index,
             table_epoch,
+            ..
         } = request.into_inner();
-        let voters = wire::node_ids(&voters);
-        let lack = parts.recovery.lack(table_epoch, &voters, through_index).await;
+        let lack = parts.recovery.lack(table_epoch, through_index).await;
         let lack = lack.map_err(Status::unavailable)?;
         Ok(Response::new(wire::ContentCompleteResponse {
             complete: lack.groups.is_empty(),
@@ -584,11 +521,11 @@ impl Peer for PeerService {
 
     async fn read_index(&self, request: Request<wire::ReadIndexRequest>) -> Rpc<wire::ReadIndexResponse> {
         let parts = self.admit(&request)?;
-        parts.context.first_raise().await;
-        parts
-            .context
-            .consensus
-            .barrier()
+        let confirmed = async {
+            parts.context.first_raise().await?;
+            parts.context.consensus.barrier().await
+        };
+        confirmed
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(wire::ReadIndexResponse {
@@ -612,7 +549,6 @@ impl Peer for PeerService {
             bytes_to_fetch: space.bytes_to_fetch,
             has_metadata_reserve: space.has_metadata_reserve,
             disks: if space.has_lost_disk { disks() } else { Vec::new() },
-            available_bytes_of_all: parts.space.available_bytes_of_all(),
             cluster_full: parts.context.consensus.is_leader() && !parts.space.quorum_has_space(),
             applied_index: parts.context.metadata.position().index,
             feature_level: level::NEWEST,

@@ -13,7 +13,7 @@
 //! of `quorumfs ticket 1` and the token's ID. Every node can therefore verify a ticket until the token ends,
 //! or a rotation after a theft replaces the signing key.
 
-use quorumfs_metadata::{ClusterKey, TokenId, View, level};
+use quorumfs_metadata::{ClusterKey, TokenId, View};
 use quorumfs_proto::chunk::block_crcs;
 use quorumfs_proto::{ChunkId, Extent};
 use quorumfs_wire::{GetChunkResponse, Ticket};
@@ -29,12 +29,7 @@ pub(super) struct TicketKey(hmac::Key);
 impl TicketKey {
     /// Returns the token's current key. It exists from the creation of the first mount token on.
     pub(super) fn of(view: &View, token: TokenId) -> Option<TicketKey> {
-        let key = if view.feature_level() >= level::REPLACED_TICKETS {
-            view.signing_key()
-        } else {
-            view.cluster_key()
-        };
-        Some(TicketKey::new(&key?, token))
+        Some(TicketKey::new(&view.signing_key()?, token))
     }
 
     fn new(cluster_key: &ClusterKey, token: TokenId) -> TicketKey {

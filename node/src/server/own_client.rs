@@ -15,7 +15,6 @@ use quorumfs_node_cluster::config::Config;
 use quorumfs_node_cluster::membership::credential;
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::files::{ClientHandle, filesystem_options};
-use quorumfs_proto::level;
 use quorumfs_runtime::{Step, StepResult};
 
 /// Pause after a failed attempt to open the session.
@@ -60,9 +59,9 @@ async fn open_client(
             return Ok(Step::Rest(RETRY_INTERVAL));
         }
     };
-    // The leader has raised the feature level before it opened the session, but the gateway reads the level
-    // from this node's metadata. A node that is far behind serves without waiting for that.
-    if context.feature_level() < level::NEWEST {
+    // The leader has created the cluster key before it opened the session, but the gateway reads the key from
+    // this node's metadata. A node that is far behind serves without waiting for that.
+    if context.view().cluster_key().is_none() {
         let _ = context.catch_up().await;
     }
     let filesystem = Filesystem::new(connected.clone(), filesystem_options(), &context.tasks);

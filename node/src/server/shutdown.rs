@@ -8,7 +8,6 @@ use quorumfs_node_cluster::administration::{AdminRequest, ask_leader};
 use quorumfs_node_core::node::Node;
 use quorumfs_node_leader::mounts::STOP_GRACE;
 use quorumfs_node_leader::sessions::living_mounts;
-use quorumfs_proto::level;
 
 /// Maximum time to wait for Raft to shut down, after the services have been told to stop.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -24,11 +23,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// 8 s.
 pub(super) async fn let_mounts_commit(node: &Node) {
     let Some(parts) = node.parts() else { return };
-    let is_needed = {
-        let view = parts.context.view();
-        view.feature_level() >= level::ABSENCES && living_mounts(&view).is_ok_and(|mounts| !mounts.is_empty())
-    };
-    if !is_needed {
+    if !living_mounts(&parts.context.view()).is_ok_and(|mounts| !mounts.is_empty()) {
         return;
     }
     let asking = ask_leader(&parts.context, AdminRequest::PrepareForStop, LEADER_TIMEOUT);

@@ -41,11 +41,6 @@ impl ShownInodes {
         let touched = outcome.touched.iter().map(|attributes| attributes.inode);
         ShownInodes::These(touched.chain(outcome.changed_snapshots()).collect())
     }
-
-    /// Whether all revealed inodes are among `inodes`.
-    pub fn are_among(&self, inodes: &[InodeNumber]) -> bool {
-        matches!(self, ShownInodes::These(shown) if shown.iter().all(|inode| inodes.contains(inode)))
-    }
 }
 
 #[cfg(test)]
@@ -91,30 +86,5 @@ mod tests {
         });
         let shown = ShownInodes::by_refusal(&rename);
         assert_eq!(shown, ShownInodes::These(vec![DIRECTORY, OTHER]));
-    }
-
-    #[test]
-    fn write_is_shown_beside_deferred_name() {
-        let new = InodeNumber(4);
-        let deferred = Operation::Deferred {
-            at: Timestamp::default(),
-            inode: new,
-            other: None,
-        };
-        let link = Operation::Link {
-            inode: Target::Inode(new),
-            parent: Target::Inode(DIRECTORY),
-            name: Name::new("new").unwrap(),
-            existing: IfExists::Refuse,
-        };
-        let held = |operations| {
-            let chunks = Vec::new();
-            Command { chunks, operations }.deferred_inodes()
-        };
-        let own = ShownInodes::These(vec![DIRECTORY, new]);
-        assert!(!own.are_among(&held(vec![link.clone()])));
-        let deferred = held(vec![deferred, link]);
-        assert!(own.are_among(&deferred));
-        assert!(!ShownInodes::These(vec![DIRECTORY, new, OTHER]).are_among(&deferred));
     }
 }

@@ -258,6 +258,10 @@ impl HealthMonitor {
             .get(member.id, |known| known.report().cloned());
         let peer = self.context.transport.member(member, Purpose::Control);
         let (status, space) = rpc::call(peer, REQUEST_TIMEOUT, |peer| async move {
+            let transport = &self.context.transport;
+            if let Ok(anyone) = transport.peer(member, Purpose::Control) {
+                transport.releases.require_supported(member.id, anyone).await?;
+            }
             let request = wire::NodeStatusRequest { brief: false };
             self.space
                 .poll(member.id, peer, request)
@@ -277,25 +281,18 @@ impl HealthMonitor {
         let is_bulk_blocked = status.bulk_blocked_term == self.context.consensus.term().max(1);
         let not_participating = match status.aside.clone() {
             Some(reason) if !reason.is_empty() => Some(reason),
-            Some(_) if is_bulk_blocked => Some(
+            _ if is_bulk_blocked => Some(
                 "large packets do not pass between it and the leader: check the MTU of their links"
                     .to_string(),
             ),
-            Some(_) => (stuck_for >= STUCK_AFTER).then(|| {
+            _ => (stuck_for >= STUCK_AFTER).then(|| {
                 format!(
                     "its log has not advanced for {} s: check its disk and its link",
                     stuck_for.as_secs()
                 )
             }),
-            None => index_due.is_none_or(|due| status.applied_index < due).then(|| {
-                "it runs an older version and does not appear to follow the log; upgrade it".to_string()
-            }),
         };
-        let usable_bytes = if status.usable_bytes == 0 {
-            status.capacity_bytes
-        } else {
-            status.usable_bytes
-        };
+        let usable_bytes = status.usable_bytes;
         let profile = status.profile.clone().map(Profile::from);
         let previous = previous.as_deref();
         let lacked = previous.and_then(|previous| previous.lacks_since);

@@ -36,7 +36,7 @@ use crate::replication::Context;
 use crate::replication::rpc;
 use quorumfs_consensus::ProposeError;
 use quorumfs_consensus::transport::{Peer, Purpose};
-use quorumfs_metadata::{LogBody, StorageFault, View, level, simulation};
+use quorumfs_metadata::{LogBody, StorageFault, View, simulation};
 use quorumfs_runtime::wall_clock::unix_ms;
 
 /// The interval at which the schedule is checked.
@@ -117,15 +117,8 @@ impl Auditor {
     /// Starts an audit on all nodes. Must be called on the leader.
     ///
     /// # Errors
-    /// [`ProposeError`] if the entry cannot be committed, or the feature level does not allow audits yet.
+    /// [`ProposeError`] if the entry cannot be committed.
     pub async fn begin(&self) -> Result<(), ProposeError> {
-        if self.context.feature_level() < level::AUDITS {
-            return Err(ProposeError::Unavailable {
-                reason:
-                    "not all nodes have confirmed that they support audits; retry shortly, or upgrade them"
-                        .to_string(),
-            });
-        }
         self.context.propose(LogBody::Audit).await.map(drop)
     }
 

@@ -150,6 +150,11 @@ impl MembershipChanges {
         if_silent: IfSilent,
     ) -> Result<Vec<Member>, ChangeError> {
         self.must_lead()?;
+        if knows < quorumfs_proto::level::OLDEST {
+            return Err(ChangeError::Refused(quorumfs_consensus::releases::refusal(
+                member.id,
+            )));
+        }
         let level = self.context.feature_level();
         if knows < level {
             return Err(ChangeError::Refused(format!(

@@ -1,11 +1,12 @@
 //! Raises the cluster's feature level. The leader logs a higher level once every member reports that it
 //! supports it. The level is never lowered, and a node that does not support it cannot join.
 //!
-//! This enables rolling upgrades: until the last node is upgraded, the log contains nothing that an older
-//! version cannot apply.
+//! This enables rolling upgrades: until the last node is upgraded, the log contains nothing that the previous
+//! release cannot apply.
 //!
-//! The leader also creates the cluster key as soon as the level allows it. A leader that has just started
-//! does both before it serves anyone ([`Context::first_raise`]).
+//! The raise to [`level::OLDEST`] needs only a quorum, so that a dead member does not lock users out of old
+//! data. [`quorumfs_consensus::releases`] keeps that entry from the members that cannot apply it. The leader
+//! then creates the cluster key, and does both before it serves anyone ([`Context::first_raise`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use quorumfs_runtime::{Step, StepResult};
 
 /// Polling interval while the leader supports a higher level than the cluster's.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Polling interval in a new cluster, whose first clients are waiting for the level to be raised.
+/// Polling interval while clients are waiting for the first raise.
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Starts to raise the level while this node leads.
@@ -42,30 +43,28 @@ async fn step((context, space): (Arc<Context>, Arc<SpaceMonitor>)) -> StepResult
         let view = context.view();
         (view.feature_level(), view.cluster_key().is_some())
     };
-    let mut created = Ok(());
-    if now >= level::OBJECTS && !has_key {
-        // S3 secrets and share links are derived from this key.
-        let body = LogBody::SetClusterKey(ClusterKey(rand::random()));
-        created = context.propose(body).await.map(drop);
-    }
-    let common = match now {
-        level::NEWEST => Some(now),
-        _ => space.common_feature_level().await,
+    let may_go_higher = (level::OLDEST..level::NEWEST).contains(&now.max(level::OLDEST));
+    let common = if may_go_higher {
+        space.common_feature_level().await
+    } else {
+        None
     };
-    if let Some(level) = common.filter(|level| *level > now) {
-        let raised = context.propose(LogBody::RaiseFeatureLevel { level }).await;
-        if raised.is_err() && now == level::FIRST {
+    let level = common.unwrap_or(now).max(level::OLDEST);
+    if level > now {
+        let raised = context
+            .propose_at_any_level(LogBody::RaiseFeatureLevel { level })
+            .await;
+        if raised.is_err() && now < level::OLDEST {
             return Ok(Step::Rest(FIRST_POLL_INTERVAL));
         }
         raised.context("cannot raise the feature level")?;
-        info!(level, "the feature level was raised: all members support it");
-        return Ok(Step::Busy);
+        info!(level, "the feature level was raised");
     }
-    created.context("cannot create the cluster key")?;
-    // The members of a new cluster have all just responded, so a silent one is probably still starting.
-    if now == level::FIRST && common.is_none() {
-        return Ok(Step::Rest(FIRST_POLL_INTERVAL));
+    if !has_key {
+        // S3 secrets and share links are derived from this key.
+        let body = LogBody::SetClusterKey(ClusterKey(rand::random()));
+        let created = context.propose_at_any_level(body).await;
+        created.context("cannot create the cluster key")?;
     }
-    context.note_level_raised();
     Ok(Step::Idle)
 }

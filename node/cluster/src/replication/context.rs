@@ -12,8 +12,6 @@ use quorumfs_consensus::{Consensus, ProposeError};
 use quorumfs_metadata::{ApplyResult, Failure, LogBody, LogCommand, MetadataStore, View, level};
 use quorumfs_proto::{Member, NodeId};
 use quorumfs_runtime::Tasks;
-use tokio::sync::watch;
-use tokio::time::Instant;
 
 use super::peers::PeerChunks;
 use super::placement::Placement;
@@ -22,8 +20,7 @@ use quorumfs_node_storage::Disks;
 
 /// Maximum wait to learn the commit index and to apply up to it.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time after its start for which a leader holds back its clients to raise the feature level. It is used
-/// up only if the level cannot be raised, for example because a new cluster has already lost a member.
+/// Maximum time for which a call waits for the leader to reach the oldest supported feature level.
 const FIRST_RAISE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The shared state of a node that knows its cluster.
@@ -45,9 +42,6 @@ pub struct Context {
     pub stamps: CommandClock,
     /// The node's background tasks.
     pub tasks: Arc<Tasks>,
-    started: Instant,
-    /// Whether this node has led, and has raised the feature level as far as the members allowed.
-    has_raised_level: watch::Sender<bool>,
 }
 
 impl Context {
@@ -69,8 +63,6 @@ impl Context {
             content,
             transport,
             tasks,
-            started: Instant::now(),
-            has_raised_level: watch::Sender::new(false),
         })
     }
 
@@ -96,20 +88,29 @@ impl Context {
         self.view().feature_level()
     }
 
-    /// Records that the feature level is as high as the members currently allow.
-    pub(crate) fn note_level_raised(&self) {
-        self.has_raised_level.send_replace(true);
-    }
-
-    /// Waits until a leader that has just started has raised the feature level. The leader calls this before
-    /// it serves a client or lets a node catch up, so nobody sees a new or upgraded cluster without a feature
-    /// that all its members support.
-    pub async fn first_raise(&self) {
-        let deadline = self.started + FIRST_RAISE_TIMEOUT;
-        let has_all = |view: View| view.feature_level() == level::NEWEST && view.cluster_key().is_some();
-        if Instant::now() < deadline && self.consensus.is_leader() && !has_all(self.view()) {
-            let mut has_raised = self.has_raised_level.subscribe();
-            let _ = Box::pin(tokio::time::timeout_at(deadline, has_raised.wait_for(|has| *has))).await;
+    /// Waits until a new or upgraded cluster has [`level::OLDEST`] and its key. The leader calls this before it
+    /// serves a client, commits a command or lets a node catch up, so no other code meets a lower level.
+    ///
+    /// # Errors
+    /// [`ProposeError`] if that takes long, or this node does not lead.
+    pub async fn first_raise(&self) -> Result<(), ProposeError> {
+        let consensus = &self.consensus;
+        let is_raised = || {
+            let view = self.view();
+            view.feature_level() >= level::OLDEST && view.cluster_key().is_some()
+        };
+        if is_raised() {
+            return Ok(());
+        }
+        Box::pin(consensus.within(FIRST_RAISE_TIMEOUT, || is_raised() || !consensus.is_leader())).await;
+        if is_raised() {
+            Ok(())
+        } else if consensus.is_leader() {
+            let reason = "the cluster is still upgrading its metadata".to_string();
+            Err(ProposeError::Unavailable { reason })
+        } else {
+            let leader = consensus.leader();
+            Err(ProposeError::NotLeader { leader })
         }
     }
 
@@ -124,6 +125,12 @@ impl Context {
 
     /// Timestamps and commits a command that references no chunks. Only the leader can do this.
     pub async fn propose(&self, body: LogBody) -> Result<ApplyResult, ProposeError> {
+        self.first_raise().await?;
+        self.propose_at_any_level(body).await
+    }
+
+    /// Like [`Context::propose`], for the commands that [`Context::first_raise`] waits for.
+    pub(crate) async fn propose_at_any_level(&self, body: LogBody) -> Result<ApplyResult, ProposeError> {
         let stamp = self.stamps.stamp().await;
         self.consensus.propose(LogCommand { stamp, body }).await
     }
@@ -137,7 +144,7 @@ impl Context {
         let reach = async {
             let response = loop {
                 if consensus.is_leader() {
-                    self.first_raise().await;
+                    self.first_raise().await.map_err(|error| error.to_string())?;
                     return consensus.barrier().await.map_err(|error| error.to_string());
                 }
                 let leader = consensus.leader().ok_or("no leader is known")?;

@@ -73,11 +73,11 @@ pub struct MemberReport {
     pub space: NodeSpace,
     /// The file data that its disks could hold if they were empty.
     pub usable_bytes: u64,
-    /// Its disks, without their numbers of chunks; empty if it runs an older release.
+    /// Its disks, without their numbers of chunks.
     pub disks: Vec<DiskStatus>,
     /// Why it does not follow the leader.
     pub not_participating: Option<String>,
-    /// The record with which it would enter the layout table; `None` if it runs a release without tables.
+    /// The record with which it would enter the layout table.
     pub first_record: Option<MemberRecord>,
     /// Whether it has bootstrapped the cluster with a layout table.
     pub begins_table: bool,
@@ -119,7 +119,7 @@ impl MemberReport {
             .count()
     }
 
-    /// Returns its leader priority; `None` if it runs an older release.
+    /// Returns its leader priority.
     pub fn leader_priority(&self) -> Option<u32> {
         self.said.candidacy.map(|own| own.priority)
     }

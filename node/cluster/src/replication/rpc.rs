@@ -25,7 +25,7 @@ pub async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
     }
 }
 
-/// Asks the node at `address` who it is.
+/// Asks the node at `address` who it is. Fails if its release is too old to work with.
 pub async fn hello(
     transport: &Transport,
     address: &str,
@@ -35,7 +35,11 @@ pub async fn hello(
     let peer = transport.peer_at(address, Purpose::Control);
     let mut hello = call(peer, timeout, async |mut peer| peer.hello(request).await).await?;
     let node = hello.node.take().ok_or("the response has no node ID")?;
-    Ok((Member::try_from(node).map_err(|error| error.to_string())?, hello))
+    let member = Member::try_from(node).map_err(|error| error.to_string())?;
+    if hello.feature_level < quorumfs_proto::level::OLDEST {
+        return Err(quorumfs_consensus::releases::refusal(member.id));
+    }
+    Ok((member, hello))
 }
 
 /// Tries each address in `to_ask` that is not in `asked`, until the leader agrees. For a node that does not

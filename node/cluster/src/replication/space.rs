@@ -20,7 +20,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use itertools::Itertools as _;
 use parking_lot::Mutex;
 use quorumfs_api::status::ClusterSpace;
 use quorumfs_proto::command::FileRange;
@@ -365,20 +364,6 @@ impl SpaceMonitor {
             (snapshot, Arc::new(spread.unwrap_or_default()))
         });
         Arc::clone(spread)
-    }
-
-    /// Returns the available bytes of each reporting node in ascending order, while followers of older
-    /// releases may need them.
-    pub fn available_bytes_of_all(&self) -> Vec<u64> {
-        if self.context.feature_level() >= quorumfs_proto::level::LAYOUT {
-            return Vec::new();
-        }
-        let nodes = &self.view().present.nodes;
-        nodes
-            .values()
-            .map(|space| space.available_bytes)
-            .sorted()
-            .collect()
     }
 
     fn check_own_disk(&self) {

@@ -19,7 +19,7 @@ use quorumfs_metadata::identities::{Credentials, Identities, Provenance, Stage};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_leader::calls::LeaderCalls;
 use quorumfs_node_leader::mounts;
-use quorumfs_proto::{NodeId, Timestamp, level};
+use quorumfs_proto::{NodeId, Timestamp};
 use quorumfs_runtime::tls::Certificates;
 use quorumfs_runtime::tls::issue::SERVER_DAYS_MAX;
 use quorumfs_runtime::{Step, StepResult, blocking};
@@ -126,7 +126,7 @@ pub async fn renew(context: &Context, tls: Arc<Certificates>) -> anyhow::Result<
 async fn work_with_leader((calls, tls): Parts, departed: &mut BTreeSet<NodeId>) -> StepResult {
     let context = &*calls.context;
     let earlier = std::mem::take(departed);
-    if context.feature_level() >= level::IDENTITIES && context.consensus.why_not_participating().is_none() {
+    if context.consensus.why_not_participating().is_none() {
         if rules::is_shut_out(&context.view().identities(), context.consensus.id()) {
             // This node may lead until the others have elected another, and must not choose their new
             // secrets.
@@ -197,8 +197,7 @@ async fn report(context: &Context, tls: &Arc<Certificates>) -> anyhow::Result<()
         followed = Some((step, result.map_err(|error| format!("{error:#}"))));
     }
     let own = tls.own().context("cannot parse this node's certificate")?;
-    let is_recording = context.feature_level() >= level::THEFT;
-    let presented = if is_recording { tls.presented() } else { Vec::new() };
+    let presented = tls.presented();
     let now = context.stamps.now();
     let describe = |shown: &[u8]| certificates::describe(tls, shown, Provenance::default(), now);
     let clients = Vec::from_iter(presented.iter().filter_map(|shown| describe(shown)));

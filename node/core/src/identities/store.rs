@@ -10,7 +10,7 @@ use quorumfs_metadata::identities::{Credentials, Identities, Stage};
 use quorumfs_metadata::{TokenId, View};
 use quorumfs_node_cluster::administration::{AdminError, AdminRequest, ask_leader};
 use quorumfs_node_cluster::replication::Context;
-use quorumfs_proto::{NodeId, level};
+use quorumfs_proto::NodeId;
 use quorumfs_runtime::Retry;
 
 use super::rules::{self, IdentityError};
@@ -61,7 +61,7 @@ pub fn participants(context: &Context, identities: &Identities) -> BTreeSet<Node
 pub type Change<'a> = dyn Fn(&mut Identities, &mut Credentials) -> Result<(), IdentityError> + Sync + 'a;
 
 /// Commits `change`, and returns the new identities. `change` must be idempotent, because it is repeated if a
-/// response is lost. Its effect on the credentials is dropped until all nodes know them.
+/// response is lost.
 pub async fn update(context: &Context, change: &Change<'_>) -> Result<Identities, IdentityError> {
     let retry = Retry::every(RETRY_INTERVAL).within(TIMEOUT);
     loop {
@@ -116,7 +116,7 @@ fn decide(context: &Context, change: &Change<'_>) -> Result<Decision, IdentityEr
     let mut next = read(context, &view);
     let mut credentials = Credentials::clone(&view.credentials());
     change(&mut next, &mut credentials)?;
-    let is_recorded = view.feature_level() >= level::THEFT && credentials != *view.credentials();
+    let is_recorded = credentials != *view.credentials();
     if next == *view.identities() && !is_recorded {
         return Ok(Decision::Unchanged(next));
     }

@@ -167,12 +167,7 @@ async fn remove(
             is_repeated: false,
         }
     };
-    let AdminReply {
-        pending,
-        out,
-        warning,
-        ..
-    } = call_leader(&node, request).await??;
+    let AdminReply { pending, warning, .. } = call_leader(&node, request).await??;
     let mut view = view(&node)?;
     view.warning = Some(warning).filter(|text| !text.is_empty());
     let mut status = StatusCode::OK;
@@ -183,8 +178,6 @@ async fn remove(
         await_revocations(&parts(&node)?.context, &slots).await;
         view.members.retain(|member| !slots.contains(&member.slot));
         None
-    } else if out {
-        Some(format!("the members are removed; {pending}"))
     } else {
         status = StatusCode::ACCEPTED;
         let caveat = match parts(&node)?.context.metadata.layout() {

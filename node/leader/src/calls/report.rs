@@ -3,7 +3,7 @@
 //! Invariant: the tenure is read after the state that the response shows. A mount therefore learns of its
 //! eviction before it sees anything that another client did afterwards.
 
-use quorumfs_metadata::{View, level};
+use quorumfs_metadata::View;
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::limits::BUFFERED_BYTES_MAX;
 use quorumfs_proto::{ClientResponse, FileKind, InodeNumber, Reply, SessionId};
@@ -16,9 +16,6 @@ impl LeaderCalls {
     /// Returns the report for `session` that accompanies `reply`, which this node has produced as leader.
     pub fn report(&self, session: SessionId, reply: &ClientResponse) -> Option<SessionReport> {
         let view = self.context.view();
-        if view.feature_level() < level::FAILOVER {
-            return None;
-        }
         let tenure = if view.is_living(session) {
             view.tenure(session).ok()?
         } else {

@@ -47,7 +47,7 @@ pub struct Candidate {
     /// A witness ranks below all other nodes, because file data would take a detour through it.
     pub is_witness: bool,
     pub priority: u32,
-    /// Round-trip time to a majority; `None` if it has not been measured, or the node runs an older release.
+    /// Round-trip time to a majority; `None` if it has not been measured.
     pub round_trip: Option<Duration>,
     pub fitness: Fitness,
 }

@@ -103,8 +103,6 @@ impl LateRemoval<'_> {
         let mut requests = Vec::new();
         for &(session, _) in &self.others {
             let state = &mut *leases.state.lock();
-            // An older mount sees only this request, and commits its data. The changed version then rejects
-            // the removal.
             let request = state.table.unrecorded_request_to_commit();
             let is_used = None;
             state

@@ -15,8 +15,6 @@ struct Record {
     /// `None` until time passes after the last call, which may have come at the very end of that step.
     silence: Option<Duration>,
     is_evicted: bool,
-    /// Whether the client is known to be of a version that sends its old writes unchecked when it returns.
-    is_outdated: bool,
 }
 
 /// The presence of all open sessions.
@@ -25,12 +23,11 @@ pub struct Presence(Mutex<BTreeMap<SessionId, Record>>);
 
 impl Presence {
     /// Records a call of `session`.
-    pub fn heard(&self, session: SessionId, validates_files: bool) {
+    pub fn heard(&self, session: SessionId) {
         let mut records = self.0.lock();
         let record = records.entry(session).or_default();
         *record = Record {
             calls: record.calls + 1,
-            is_outdated: !validates_files,
             ..Record::default()
         };
     }
@@ -79,7 +76,7 @@ impl Presence {
         self.0
             .lock()
             .get(&session)
-            .is_some_and(|record| record.is_evicted && !record.is_outdated)
+            .is_some_and(|record| record.is_evicted)
     }
 }
 
@@ -100,16 +97,8 @@ mod tests {
         assert!(!presence.is_absent(MOUNT));
         presence.evicted(MOUNT, 0);
         assert!(presence.is_absent(MOUNT) && presence.silent_for(SECOND).is_empty());
-        presence.heard(MOUNT, true);
+        presence.heard(MOUNT);
         presence.evicted(MOUNT, 0);
         assert!(!presence.is_absent(MOUNT), "it has called since the proposal");
-    }
-
-    #[test]
-    fn older_mount_is_never_absent() {
-        let presence = Presence::default();
-        presence.heard(MOUNT, false);
-        presence.evicted(MOUNT, 1);
-        assert!(!presence.is_absent(MOUNT));
     }
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use jiff::tz::TimeZone;
-use quorumfs_metadata::{ClockReading, LogBody, ObservedClock, ScheduleState, View, level};
+use quorumfs_metadata::{ClockReading, LogBody, ObservedClock, ScheduleState, View};
 use quorumfs_planner::gate;
 use quorumfs_proto::Timestamp;
 use quorumfs_proto::snapshot::{Schedule, SnapshotAction, SnapshotKind};
@@ -36,9 +36,8 @@ pub(super) struct Done {
 impl SnapshotKeeper {
     pub(super) async fn follow_schedule(self: Arc<Self>, done: &mut Done) -> StepResult {
         let now = self.now();
-        let level = self.context.feature_level();
         let led_for = match self.led_for() {
-            Some(led_for) if level >= level::SNAPSHOTS && self.context.stamps.is_compared() => led_for,
+            Some(led_for) if self.context.stamps.is_compared() => led_for,
             _ => {
                 *done = Done::default();
                 return Ok(Step::Idle);
@@ -47,13 +46,11 @@ impl SnapshotKeeper {
         if self.begins_schedule {
             self.begin_schedule().await?;
         }
-        if level >= level::SPACE {
-            if let Some(_following) = self.context.stamps.return_to_wall_clock(now.observed_s) {
-                self.write_path.housekeep(LogBody::SetTimeBack).await?;
-                warn!("the date was in the future and has been corrected; timestamps follow it again");
-            }
-            self.record_time().await?;
+        if let Some(_following) = self.context.stamps.return_to_wall_clock(now.observed_s) {
+            self.write_path.housekeep(LogBody::SetTimeBack).await?;
+            warn!("the date was in the future and has been corrected; timestamps follow it again");
         }
+        self.record_time().await?;
         let minute = self.context.stamps.now().seconds / 60;
         if done.taken_minute != Some(minute) && self.why_paused().is_none() {
             if let Some(name) = self.retention()?.due_name()
@@ -98,7 +95,7 @@ impl SnapshotKeeper {
         // A copied /etc/localtime has no name, and is left to a later leader.
         let system = TimeZone::try_system().unwrap_or(TimeZone::UTC);
         let time_zone = system.iana_name().map(String::from);
-        if known.is_none() || (time_zone.is_some() && self.context.feature_level() >= level::SHARES) {
+        if known.is_none() || time_zone.is_some() {
             let first = Schedule {
                 time_zone,
                 ..Schedule::USUAL

@@ -466,7 +466,7 @@ impl Replica {
             biased;
             receipt = self.await_receipt() => match receipt {
                 Ok(_) | Err(PushError::NoSpace { .. }) => return receipt,
-                // The node is down, or runs an older version.
+                // The node is down.
                 Err(_) => self.member.id,
             },
             () = self.chain_break(&mut relay) => {

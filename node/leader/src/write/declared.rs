@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use quorumfs_node_cluster::replication::Context;
-use quorumfs_proto::{ChunkBody, ChunkId, Member, NewChunk, Refusal, Sha256, level};
+use quorumfs_proto::{ChunkBody, ChunkId, Member, NewChunk, Refusal, Sha256};
 
 use super::HELD_TIMEOUT;
 
@@ -29,7 +29,7 @@ pub(super) async fn check(context: &Context, chunks: &[NewChunk]) -> Result<(), 
             return Err(Refusal::Invalid { reason });
         }
     }
-    if stored.is_empty() || context.feature_level() < level::IDENTITIES {
+    if stored.is_empty() {
         return Ok(());
     }
     let chunks = unconfirmed(context, &stored).await;

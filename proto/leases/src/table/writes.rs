@@ -286,11 +286,6 @@ impl LeaseTable {
         as_of < self.writes.ended_at
     }
 
-    /// Whether `session` may still hold leases of an earlier leader.
-    pub fn has_inherited(&self, session: SessionId, now: Time) -> bool {
-        self.inherited.get(&session).is_some_and(|until| *until > now)
-    }
-
     /// Returns the number of the next recall, which a response with write leases carries.
     pub fn next_recall(&self) -> u64 {
         self.next_recall

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::MutexGuard;
 use quorumfs_planner::departure::has_groups;
+use quorumfs_proto::ChunkId;
 use quorumfs_proto::layout::{GROUP_COUNT, GroupId, group_of};
-use quorumfs_proto::{ChunkId, NodeId};
 
 use super::Recovery;
 use super::ledger::{Ledger, Totals};
@@ -40,12 +40,12 @@ pub struct Lack {
 
 impl Recovery {
     /// Returns what this node lacks of the chunks referenced up to `through_index`, under the table with
-    /// `epoch`, or without a table under `voters`. Only chunks that every member denies having are excused,
+    /// `epoch`, or under its voters if `epoch` is 0. Only chunks that every member denies having are excused,
     /// because waiting for them is futile.
     ///
     /// # Errors
     /// The reason why this node cannot tell.
-    pub async fn lack(&self, epoch: u64, voters: &[NodeId], through_index: u64) -> Result<Lack, String> {
+    pub async fn lack(&self, epoch: u64, through_index: u64) -> Result<Lack, String> {
         let own = self.context.consensus.id();
         let placement = self.context.placement.snapshot();
         // Nothing new relies on a drained member, which may be leaving because it cannot flush or keep up
@@ -80,11 +80,6 @@ impl Recovery {
         let table = layout.table();
         if table.map_or(0, |table| table.epoch) != epoch {
             return Err("the layout has just changed".into());
-        }
-        // A leader of an earlier release asks about other voters before it adds or removes some.
-        let slot = |node: &NodeId| node.slot;
-        if table.is_none() && !layout.nodes().iter().map(slot).eq(voters.iter().map(slot)) {
-            return Err("the cluster can grow or shrink once all nodes are upgraded".into());
         }
         let Some(mut missing) = missing else {
             let groups = (0..GROUP_COUNT as GroupId).collect();

@@ -189,28 +189,10 @@ impl Peer for TestPeer {
     ) -> Result<Response<wire::InviteResponse>, Status> {
         unimplemented()
     }
-    async fn add_member(
-        &self,
-        _: Request<wire::AddMemberRequest>,
-    ) -> Result<Response<wire::AddMemberResponse>, Status> {
-        unimplemented()
-    }
-    async fn remove_members(
-        &self,
-        _: Request<wire::RemoveMembersRequest>,
-    ) -> Result<Response<wire::RemoveMembersResponse>, Status> {
-        unimplemented()
-    }
     async fn state_digest(
         &self,
         _: Request<wire::StateDigestRequest>,
     ) -> Result<Response<wire::StateDigestResponse>, Status> {
-        unimplemented()
-    }
-    async fn begin_audit(
-        &self,
-        _: Request<wire::BeginAuditRequest>,
-    ) -> Result<Response<wire::BeginAuditResponse>, Status> {
         unimplemented()
     }
     async fn read_index(
@@ -219,40 +201,10 @@ impl Peer for TestPeer {
     ) -> Result<Response<wire::ReadIndexResponse>, Status> {
         unimplemented()
     }
-    async fn move_leadership(
-        &self,
-        _: Request<wire::MoveLeadershipRequest>,
-    ) -> Result<Response<wire::MoveLeadershipResponse>, Status> {
-        unimplemented()
-    }
-    async fn set_replicas(
-        &self,
-        _: Request<wire::SetReplicasRequest>,
-    ) -> Result<Response<wire::SetReplicasResponse>, Status> {
-        unimplemented()
-    }
-    async fn change_layout(
-        &self,
-        _: Request<wire::ChangeLayoutRequest>,
-    ) -> Result<Response<wire::ChangeLayoutResponse>, Status> {
-        unimplemented()
-    }
     async fn administer(
         &self,
         _: Request<wire::AdministerRequest>,
     ) -> Result<Response<wire::AdministerResponse>, Status> {
-        unimplemented()
-    }
-    async fn administer_mounts(
-        &self,
-        _: Request<wire::AdministerMountsRequest>,
-    ) -> Result<Response<wire::AdministerMountsResponse>, Status> {
-        unimplemented()
-    }
-    async fn set_token(
-        &self,
-        _: Request<wire::SetTokenRequest>,
-    ) -> Result<Response<wire::SetTokenResponse>, Status> {
         unimplemented()
     }
     async fn content_complete(

@@ -86,6 +86,7 @@ impl Peer for Service {
         Ok(Response::new(HelloResponse {
             node: Some(self.0.clone().into()),
             trouble: self.1.trouble().unwrap_or_default(),
+            feature_level: quorumfs_proto::level::NEWEST,
             ..HelloResponse::default()
         }))
     }
@@ -134,28 +135,10 @@ impl Peer for Service {
     ) -> Result<Response<wire::InviteResponse>, Status> {
         elsewhere()
     }
-    async fn add_member(
-        &self,
-        _: Request<wire::AddMemberRequest>,
-    ) -> Result<Response<wire::AddMemberResponse>, Status> {
-        elsewhere()
-    }
-    async fn remove_members(
-        &self,
-        _: Request<wire::RemoveMembersRequest>,
-    ) -> Result<Response<wire::RemoveMembersResponse>, Status> {
-        elsewhere()
-    }
     async fn state_digest(
         &self,
         _: Request<wire::StateDigestRequest>,
     ) -> Result<Response<wire::StateDigestResponse>, Status> {
-        elsewhere()
-    }
-    async fn begin_audit(
-        &self,
-        _: Request<wire::BeginAuditRequest>,
-    ) -> Result<Response<wire::BeginAuditResponse>, Status> {
         elsewhere()
     }
     async fn read_index(
@@ -164,40 +147,10 @@ impl Peer for Service {
     ) -> Result<Response<wire::ReadIndexResponse>, Status> {
         elsewhere()
     }
-    async fn move_leadership(
-        &self,
-        _: Request<wire::MoveLeadershipRequest>,
-    ) -> Result<Response<wire::MoveLeadershipResponse>, Status> {
-        elsewhere()
-    }
-    async fn set_replicas(
-        &self,
-        _: Request<wire::SetReplicasRequest>,
-    ) -> Result<Response<wire::SetReplicasResponse>, Status> {
-        elsewhere()
-    }
-    async fn change_layout(
-        &self,
-        _: Request<wire::ChangeLayoutRequest>,
-    ) -> Result<Response<wire::ChangeLayoutResponse>, Status> {
-        elsewhere()
-    }
     async fn administer(
         &self,
         _: Request<wire::AdministerRequest>,
     ) -> Result<Response<wire::AdministerResponse>, Status> {
-        elsewhere()
-    }
-    async fn administer_mounts(
-        &self,
-        _: Request<wire::AdministerMountsRequest>,
-    ) -> Result<Response<wire::AdministerMountsResponse>, Status> {
-        elsewhere()
-    }
-    async fn set_token(
-        &self,
-        _: Request<wire::SetTokenRequest>,
-    ) -> Result<Response<wire::SetTokenResponse>, Status> {
         elsewhere()
     }
     async fn content_complete(
