@@ -10,27 +10,6 @@ cd "$(dirname "$0")/.."
 [ $# -gt 0 ] || { sed -n '2,7s/^# \{0,1\}//p' scripts/earlier.sh >&2; exit 2; }
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 
-# Enables features of dependencies that only some of the releases use. Cargo reuses a compiled crate only if its features
-# are the same, and one missing feature of syn compiles every macro and all their users again. The crate that asks for them is not built.
-add_common_features() {
-  mkdir -p "$1/features/src"
-  : >"$1/features/src/lib.rs"
-  sed -i 's/^members = \[/&"features", /' "$1/Cargo.toml"
-  cat >"$1/features/Cargo.toml" <<'END'
-[package]
-name = "features"
-edition = "2024"
-
-[dependencies]
-num-traits = { version = "0.2", features = ["i128"] }
-redb = { version = "4", features = ["cache_metrics"] }
-
-[build-dependencies]
-displaydoc = "0.2"
-syn = { version = "2", features = ["visit"] }
-END
-}
-
 # A commit never changes, so its programs are built again only if the way to build them has changed.
 profiles=$(sed -n '/^\[profile\.dev\]/,$p' Cargo.toml | grep -v -e '^quorumfs-' -e '^#')
 profile=${QUORUMFS_PROFILE:-dev}
@@ -49,17 +28,9 @@ for commit in "$@"; do
   (cd "$work" && cargo metadata --quiet --no-deps --format-version 1) |
     python3 -c 'import json, sys; [print(crate["name"] + ".opt-level = 0") for crate in json.load(sys.stdin)["packages"]]' >"$work/own"
   cat "$work/own" >>"$work/Cargo.toml"
-  # A release with today's redb has nearly all of today's dependencies, and shares their builds if it selects the same features.
-  packages=()
-  if ! grep -qxF "$(grep '^redb = ' Cargo.toml)" "$work/Cargo.toml"; then
-    add_common_features "$work"
-    packages=(--workspace)
-  fi
-  names=(quorumfs-node quorumfs-mount)
-  # tests/systemd sets up a cluster with the release's own command.
-  ! compgen -G "$work/node/*/src/setup" >/dev/null || names+=(quorumfs)
+  names=(quorumfs-node quorumfs-mount quorumfs)
   (cd "$work" && CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR=$target \
-    cargo build --quiet --profile "$profile" "${packages[@]}" "${names[@]/#/--bin=}" --target-dir target)
+    cargo build --quiet --profile "$profile" "${names[@]/#/--bin=}" --target-dir target)
   cp "${names[@]/#/$work/target/${profile/dev/debug}/}" "$work/programs"
   echo "$key" >"$work/programs/key"
   mv "$work/programs" "$programs"

@@ -5,7 +5,7 @@
 #   scripts/test.sh all                optimizes the build, and adds lints, the other tests and 1,000 simulation runs
 #   scripts/test.sh style              the checks of `all` that take seconds: formatting, scripts, import cycles, licences
 #   scripts/test.sh rest               only the steps that `all` adds to `scripts/test.sh` without arguments
-#   scripts/test.sh soak [MINUTES]     repeats every test, variant and older upgrade on new seeds for MINUTES (default 60)
+#   scripts/test.sh soak [MINUTES]     repeats every test and variant on new seeds for MINUTES (default 60)
 #   scripts/test.sh sim [COUNT]        simulation runs with new seeds, until one fails or COUNT have passed
 #   scripts/test.sh quick              lints, documentation, unit tests
 #   scripts/test.sh cluster [FILTER]   all cluster tests, or those whose names contain FILTER
@@ -220,18 +220,17 @@ finish() {
 }
 end_jobs() { for job in "${jobs_by_name[@]}"; do kill -- "-$job" 2>/dev/null || true; done; }
 
-# The releases that the upgrade tests start from. tests/cluster/compatibility/archives.rs opens the data of all of them.
-previous=520411e older=(1281b58 383fea2 b44cbbd 458bb50 5888174)
-left_out='test(/^compatibility::older_upgrades::/)'
+# The release that the upgrade tests start from, and the one before it, whose programs `soak` expects to be refused.
+previous=081ef2f outdated=520411e
+left_out='none()'
 build_earlier() {
   if git cat-file -e "$1" 2>/dev/null; then
     QUORUMFS_PROFILE=$profile step "building the releases $*" scripts/earlier.sh "$@"
   else
     echo "NOT TESTED: upgrades. They need the history of the repository (git fetch --unshallow)"
-    left_out='test(/^compatibility::(older_)?upgrades::/)'
+    left_out='test(/^compatibility::(upgrades|hashed)::/)'
   fi
 }
-build_all_earlier() { left_out='none()'; profile=dev build_earlier "${older[@]}" "$previous"; }
 
 # Leaves out the variants in .config/rotation.txt that are not this commit's turn.
 rotate() {
@@ -335,7 +334,7 @@ case $part in
     install_tools
     [ $# -gt 1 ] || profile=sim
     build
-    if [[ ${2:-} = older_upgrades* ]]; then build_all_earlier; else build_earlier "$previous"; fi
+    build_earlier "$previous"
     run "binary(cluster)${2:+ and test($2)}" "cluster tests"
     ;;
   soak)
@@ -343,7 +342,7 @@ case $part in
     documentation
     profile=sim
     build
-    build_all_earlier
+    build_earlier "$outdated" "$previous"
     install_missing dockerd:docker.io docker-compose:docker-compose
     # CTDB does not start without a list of nodes.
     install_missing ctdbd:ctdb ethtool:ethtool impacket-samrdump:python3-impacket
@@ -360,8 +359,6 @@ case $part in
       moves=10 test_all_packages --seed "$seed" --cuts 20 --delay 30
       test_sync
       test_packages --scenario share
-      # The last release whose CA stayed on one machine.
-      previous=458bb50 test_packages
       test_packages --scenario containers --engine docker --moves 10 ${nomad:+--nomad "$nomad"}
       finish random_simulations
     done

@@ -41,9 +41,10 @@ mod compatibility {
     mod archives;
     mod formats;
     mod future;
-    mod older_upgrades;
+    mod hashed;
+    mod outdated;
     mod released;
-    pub(crate) mod upgrades;
+    mod upgrades;
 }
 
 /// The volume plugin and the CSI driver.

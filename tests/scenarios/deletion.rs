@@ -316,29 +316,6 @@ fn member_leaves_beside_dead_holder() {
 }
 
 #[test]
-fn enable_refuses_two_witnesses() {
-    let sandbox = stage("deletion-enable");
-    let cluster = Cluster::builder(&sandbox).hashed().start();
-    for slot in [2, 3] {
-        let usual = cluster.command(slot);
-        let mut command = std::process::Command::new(usual.get_program());
-        command
-            .args(
-                usual
-                    .get_args()
-                    .filter(|word| *word != "--layout" && *word != "hashed"),
-            )
-            .arg("--witness");
-        command.envs(usual.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        cluster.kill(slot);
-        cluster.start_node_by(slot, command);
-    }
-    cluster.wait_ready();
-    let refusal = cluster.http(1).post("/layout/enable", "{}").expect(&[409]).text();
-    assert!(refusal.contains("two other members"), "{refusal}");
-}
-
-#[test]
 fn compaction_spares_witness() {
     let sandbox = stage("deletion-compaction");
     let cluster = Cluster::builder(&sandbox)

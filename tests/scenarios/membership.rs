@@ -18,23 +18,9 @@ const CHANGE_LIMIT: Duration = Duration::from_secs(60);
 
 #[test]
 fn p7_one_three_five_three_nodes_under_load() {
-    grow_and_shrink("table");
-}
-
-#[test]
-#[ignore = "slow; `scripts/test.sh soak` runs it"]
-fn p7_one_three_five_three_nodes_under_load_without_a_table() {
-    grow_and_shrink("hashed");
-}
-
-fn grow_and_shrink(layout: &str) {
-    let sandbox = stage(&format!("p7-grow-{layout}"));
+    let sandbox = stage("p7-grow");
     let mut random = Random::announced();
-    let cluster = Cluster::builder(&sandbox)
-        .arguments(&["--layout", layout])
-        .nodes(5)
-        .founders(1)
-        .start();
+    let cluster = Cluster::builder(&sandbox).nodes(5).founders(1).start();
     let mount = Mount::new(&cluster);
     let stop = AtomicBool::new(false);
     let first = random.number() % 1_000_000;
@@ -118,18 +104,11 @@ fn grow_and_shrink(layout: &str) {
 #[test]
 fn p7_a_node_takes_the_place_of_another() {
     let sandbox = stage("p7-replace");
-    let cluster = Cluster::builder(&sandbox).hashed().nodes(5).founders(3).start();
+    let cluster = Cluster::builder(&sandbox).nodes(5).founders(3).start();
     cluster
         .http(1)
         .post("/upload/letter", vec![7; 3 << 20])
         .expect(&[201]);
-    let refused = cluster.http(2).post("/membership/remove", r#"{"slots": [1]}"#);
-    assert!(
-        refused
-            .expect(&[409])
-            .text()
-            .contains("start a replacement node with --join")
-    );
     cluster.start_node(4);
     wait_for("node 4 is a learner", CHANGE_LIMIT, || {
         let members = cluster.membership(2).unwrap_or_default();
@@ -195,7 +174,7 @@ fn a_mistyped_slot_does_not_evict_a_node_that_restarts() {
 fn p7_a_removal_that_takes_long_goes_on_by_itself() {
     let sandbox = stage("p7-removal");
     let mut random = Random::announced();
-    let cluster = Cluster::builder(&sandbox).hashed().nodes(5).start();
+    let cluster = Cluster::builder(&sandbox).nodes(5).start();
     let files = upload(&cluster, 1, "f", (0..30).map(|_| 300_000), &mut random);
     cluster.wait_at_rest();
     let (leader, followers) = cluster.roles();
@@ -223,9 +202,13 @@ fn p7_a_removal_that_takes_long_goes_on_by_itself() {
     // An invalid request does not replace the pending removal.
     let refused = cluster
         .http(leader)
-        .post("/membership/remove", format!(r#"{{"slots": [{}]}}"#, leaving[0]))
+        .post("/membership/remove", r#"{"slots": [9]}"#)
         .expect(&[409]);
-    assert!(refused.text().contains("4 voters"), "{}", refused.text());
+    assert!(
+        refused.text().contains("no member in slot 9"),
+        "{}",
+        refused.text()
+    );
     assert!(says(&ask(&cluster, leader, "/membership"), "no majority"));
 
     away.iter().for_each(|slot| cluster.start_node(*slot));
@@ -272,7 +255,7 @@ fn p7_a_removal_that_takes_long_goes_on_by_itself() {
 fn p7_a_learner_leaves_at_once_though_a_voter_is_away() {
     let sandbox = stage("p7-learner");
     let mut random = Random::announced();
-    let cluster = Cluster::builder(&sandbox).hashed().nodes(4).founders(3).start();
+    let cluster = Cluster::builder(&sandbox).nodes(4).founders(3).start();
     upload(&cluster, 1, "f", (0..5).map(|_| 300_000), &mut random);
     cluster.start_node(4);
     let leader = cluster.leader();
@@ -294,7 +277,7 @@ fn p7_a_learner_leaves_at_once_though_a_voter_is_away() {
 #[test]
 fn changes_that_cannot_be_are_refused_in_words() {
     let sandbox = stage("p7-refused");
-    let cluster = Cluster::builder(&sandbox).hashed().start();
+    let cluster = Cluster::builder(&sandbox).start();
     let refused = |path: &str, body: &str, status: u16, says: &str| {
         let reply = cluster.http(1).post(path, body).expect(&[status]);
         assert!(reply.text().contains(says), "{path} {body}: {}", reply.text());
@@ -308,8 +291,12 @@ fn changes_that_cannot_be_are_refused_in_words() {
         409,
         "no member in slot 9",
     );
-    refused("/membership/remove", r#"{"slots": [2]}"#, 409, "2 voters");
-    refused("/membership/remove", r#"{"slots": [1, 2, 3]}"#, 409, "0 voters");
+    refused(
+        "/membership/remove",
+        r#"{"slots": [1, 2, 3]}"#,
+        409,
+        "no node that stores data",
+    );
     refused("/membership/add", r#"{"address": "x"}"#, 400, "grpc_address");
     refused("/membership/add", r#"{"grpc_address": ""}"#, 400, "HOST:PORT");
     let nobody = sandbox.address();

@@ -181,31 +181,6 @@ fn rebalance_survives_receiver_and_leader_faults() {
 }
 
 #[test]
-fn enabling_the_table_needs_all_voters_and_moves_nothing() {
-    let sandbox = stage("rebalancing-enable");
-    let cluster = Cluster::builder(&sandbox).nodes(5).hashed().start();
-    some_files(&cluster, 20);
-    let held = wait_replicas(&cluster, 3);
-    let absent = cluster.followers()[0];
-    cluster.kill(absent);
-    cluster
-        .http(cluster.leader())
-        .post("/layout/enable", "{}")
-        .expect(&[503]);
-    cluster.start_node(absent);
-    cluster.wait_ready();
-    post(&cluster, "/layout/enable", &json!({}));
-    let epoch = layout(&cluster)["epoch"].take();
-    sleep(Duration::from_secs(5));
-    assert_eq!(
-        (layout(&cluster)["epoch"].take(), wait_replicas(&cluster, 3)),
-        (epoch, held)
-    );
-    set_replicas(&cluster, 1, 4);
-    wait_replicas(&cluster, 4);
-}
-
-#[test]
 fn a_late_founder_gets_its_share() {
     let late = 2;
     let sandbox = stage("rebalancing-late");

@@ -415,15 +415,7 @@ impl<'a> Cluster<'a> {
         wait_for("the cluster has its feature level", READY_LIMIT, || {
             self.any_log_says("the feature level was raised")
         });
-        let node = self.node(1);
-        let mut settings = node
-            .environment
-            .iter()
-            .map(|(_, value)| value)
-            .chain(&node.arguments);
-        if !settings.any(|setting| setting.ends_with("hashed")) {
-            self.wait_first_layout();
-        }
+        self.wait_first_layout();
         self.wait_at_rest();
         // A node that polled a peer during that peer's start calls it unreachable until its next poll. This
         // route polls at once.

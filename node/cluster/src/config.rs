@@ -25,7 +25,7 @@ use serde::Deserialize;
 pub use self::listening::{ADDRESS_FILE, ListenerNames};
 use self::log_filter::check_log_filter;
 use self::number::Number;
-use self::profile::{LayoutKind, Weight};
+use self::profile::Weight;
 use quorumfs_consensus::transport::ClusterSecret;
 use quorumfs_runtime::tls::{IdentityFiles, TlsFiles};
 
@@ -106,10 +106,9 @@ pub struct Settings {
     /// Vote, but store file data only while another node is absent
     #[arg(long, env = "QUORUMFS_WITNESS", num_args = 0..=1, default_missing_value = "true")]
     witness: Option<bool>,
-    /// How a new cluster places data: by a table with weights and zones, or hashed evenly over the voters
-    /// (default: table)
-    #[arg(long, env = "QUORUMFS_LAYOUT", value_name = "KIND")]
-    layout: Option<LayoutKind>,
+    /// Has no effect; settings files and units of earlier releases may have it
+    #[arg(long, env = "QUORUMFS_LAYOUT", hide = true)]
+    layout: Option<String>,
     /// HTTP address that this node advertises to clients
     #[arg(long, env = "QUORUMFS_HTTP", value_name = "HOST:PORT")]
     http: Option<String>,
@@ -562,7 +561,7 @@ impl Settings {
             profile: Profile {
                 zone: self.zone,
                 fixed_weight_bytes,
-                begins_table: self.layout != Some(LayoutKind::Hashed),
+                begins_table: true,
                 leader_priority: Number::of(self.leader_priority) as u32,
             },
             election_ms: self.election_ms.map(|Number(ms)| ms),

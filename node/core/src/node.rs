@@ -225,7 +225,9 @@ impl Node {
     /// Describes the settings that differ from the cluster or hinder it, and their remedies; empty if none.
     pub fn outdated_settings(&self, parts: &Components) -> String {
         let table = parts.context.placement.enabled_table();
-        let ignored = self.profile.ignored_settings(self.own.id.slot, table.as_deref());
+        let slot = self.own.id.slot;
+        let record = table.as_ref().and_then(|table| table.members.get(&slot));
+        let ignored = record.and_then(|record| self.profile.get().difference_from(slot, record));
         let tls = parts.context.transport.certificates();
         let stuck = tls.and_then(|tls| crate::identities::own_files::why_irreplaceable(&tls));
         let spelling = table.and_then(|table| {
@@ -303,7 +305,6 @@ impl Node {
                 quorum: parts.context.placement.quorum(),
                 spread: parts.space.spread(),
                 space: parts.space.figures(),
-                supports_table: parts.context.feature_level() >= quorumfs_proto::level::LAYOUT,
             }),
             lost_chunks: parts.lost_chunks().ids.len() as u64,
             recovered_incidents: parts.recovered_incidents(),

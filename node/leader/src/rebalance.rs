@@ -219,7 +219,7 @@ impl Rebalancer {
 
     /// Makes at most one change to the table.
     async fn advance(&self, steps: &mut Steps) -> Result<Step, ChangeError> {
-        if self.changes.awaits_table() && self.enable().await.is_ok() {
+        if self.context.placement.enabled_table().is_none() && self.enable().await? {
             return Ok(Step::Busy);
         }
         let Some(outlook) = self.outlook().await else {

@@ -19,8 +19,8 @@ use crate::quorum::{ContentQuorum, counts, has_dominant_zone};
 
 /// The voters do not grow beyond this number, because seven would need a fourth replica of each chunk.
 pub const VOTERS_MAX: usize = 5;
-/// Maximum number of members while the planner is paused. All are meant to vote then.
-pub const PAUSED_MEMBERS_MAX: usize = 9;
+/// Maximum number of voters while the planner is paused. Only voters store data then.
+const PAUSED_VOTERS_MAX: usize = 9;
 
 /// Returns how many voters the cluster should have, if it has `current` voters now.
 pub fn wanted_count(table: &LayoutTable, current: usize) -> usize {
@@ -28,7 +28,7 @@ pub fn wanted_count(table: &LayoutTable, current: usize) -> usize {
     let mut present = staying.clone();
     present.retain(|slot| table.members[slot].participation == Participation::In);
     let limit = if table.is_paused() {
-        PAUSED_MEMBERS_MAX
+        PAUSED_VOTERS_MAX
     } else {
         current.max(VOTERS_MAX)
     };

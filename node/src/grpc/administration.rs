@@ -52,7 +52,7 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
         }
         AdminRequest::CancelRemoval(slots) => changes.cancel_removal(&slots).await?,
         AdminRequest::SetReplicas(replicas) => committed(parts.write_path.set_replicas(replicas).await)?,
-        AdminRequest::EnableLayout => rebalancer.enable().await?,
+        AdminRequest::EnableLayout => {}
         AdminRequest::SetRebuildAfter(seconds) => {
             rebalancer.set_rebuild_after(seconds.map(NonZeroU32::get)).await?;
         }

@@ -352,11 +352,6 @@ impl Facts {
         let mut notices = Vec::from_iter(self.recovered_files().as_ref().map(Finding::text));
         notices.extend(self.backup_problems().iter().map(Finding::text));
         notices.extend(self.notices.iter().chain(&self.space_advice).cloned());
-        notices.extend(
-            self.hardware
-                .iter()
-                .filter_map(|hardware| hardware.recommendation(&self.members)),
-        );
         if self.is_pair() {
             notices.push("two nodes cannot tolerate a failure: add a third, which can be a small machine with `--witness`".to_string());
         }
@@ -364,11 +359,6 @@ impl Facts {
             let (slot, Some(report)) = (id.slot, report) else {
                 continue;
             };
-            if !self.is_layout_enabled() && self.voters.iter().all(|voter| voter.slot != slot) {
-                notices.push(format!(
-                    "node {slot} is new; it becomes a voter once it has fetched its data, provided that the number of voters stays odd"
-                ));
-            }
             notices.extend(report.said.slow_links.iter().cloned());
             let outdated = &report.said.outdated_settings;
             notices.extend((!outdated.is_empty()).then(|| format!("node {slot}: {outdated}")));

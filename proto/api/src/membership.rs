@@ -102,11 +102,6 @@ pub struct RebalanceProgress {
     pub waiting_for: Option<String>,
 }
 
-/// The request has no fields. A body such as `{"enabled": false}` must not enable the table.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct EnableRequest {}
-
 /// The time after which the data of a silent member is rebuilt.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

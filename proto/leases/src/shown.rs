@@ -45,9 +45,9 @@ impl ShownInodes {
 
 #[cfg(test)]
 mod tests {
-    use quorumfs_proto::command::{Held, IfExists, RenameMode};
+    use quorumfs_proto::command::{Held, RenameMode};
     use quorumfs_proto::query::{DirectoryPage, EntryDetail};
-    use quorumfs_proto::{Name, Operation, Timestamp};
+    use quorumfs_proto::{Name, Operation};
 
     use super::*;
 

@@ -162,7 +162,7 @@ impl LayoutTable {
         }
     }
 
-    /// Whether the planner is paused, as it is until `quorumfs layout enable` in an upgraded or hashed
+    /// Whether the planner is paused, as it is until all members have responded in a new or hashed
     /// cluster.
     pub fn is_paused(&self) -> bool {
         self.settings == LayoutSettings::Paused

@@ -24,12 +24,10 @@ use crate::s3::multipart;
 use crate::setup::machines::{PLUGIN, boot, eventually, invite, run};
 
 /// `scripts/test.sh` names the same commit.
-const PREVIOUS: &str = "520411e";
+pub const PREVIOUS: &str = "081ef2f";
 const ZONES: [&str; 3] = ["attic", "cellar", "garage"];
 /// The minimum size of any part but the last.
 const PART_BYTES: usize = 5 << 20;
-
-type MountCheck = fn(&Cluster<'_>, &Mount);
 
 pub fn mount_old(cluster: &Cluster<'_>, release: &str) -> Mount {
     cluster.mount_with(MountOptions {
@@ -58,15 +56,24 @@ pub fn fill(sandbox: &Sandbox, mount: &Mount) -> PathBuf {
 }
 
 /// A node that could not use its directory would be rebuilt from the others, under another incarnation.
-pub fn incarnations(cluster: &Cluster<'_>) -> Vec<serde_json::Value> {
+fn incarnations(cluster: &Cluster<'_>) -> Vec<serde_json::Value> {
     cluster
         .slots()
         .map(|slot| cluster.status(slot).expect("status").node.incarnation)
         .collect()
 }
 
-/// Starts three nodes of `release`, each in a zone of its own and with an added disk.
-fn start_with_disks<'a>(sandbox: &'a Sandbox, release: &str) -> Cluster<'a> {
+/// Starts all nodes with the program of `release`.
+pub fn start_old(cluster: &Cluster<'_>, release: &str) {
+    let program = earlier_binary(release, "quorumfs-node");
+    for slot in cluster.slots() {
+        cluster.start_node_by(slot, cluster.command_of(&program, slot));
+    }
+    cluster.wait_ready();
+}
+
+/// Starts three nodes of the previous release, each in a zone of its own and with an added disk.
+fn start_with_disks(sandbox: &Sandbox) -> Cluster<'_> {
     let mut builder = Cluster::builder(sandbox).for_faults().s3();
     for (slot, zone) in (1..).zip(ZONES) {
         let disk = sandbox.small_disk(zone, 512).with_file_name("");
@@ -76,11 +83,7 @@ fn start_with_disks<'a>(sandbox: &'a Sandbox, release: &str) -> Cluster<'a> {
             .variable(slot, "QUORUMFS_DISK", disk.to_str().expect("UTF-8"));
     }
     let cluster = builder.build();
-    let program = earlier_binary(release, "quorumfs-node");
-    for slot in cluster.slots() {
-        cluster.start_node_by(slot, cluster.command_of(&program, slot));
-    }
-    cluster.wait_ready();
+    start_old(&cluster, PREVIOUS);
     cluster.wait_feature_level();
     cluster
 }
@@ -93,12 +96,12 @@ fn added_disk(cluster: &Cluster<'_>, slot: usize) -> Value {
     disks.find(is_added).expect("the added disk").clone()
 }
 
-/// Fills a cluster of `release`, lets `replace` start the current binaries, and checks that nothing was lost.
-/// `check_fence` then gets a mount of `release`.
-fn upgrade(release: &str, name: &str, check_fence: MountCheck, replace: impl FnOnce(&Cluster<'_>, &Mount)) {
-    let sandbox = Sandbox::heavy(&format!("{name}-{release}"));
-    let cluster = start_with_disks(&sandbox, release);
-    let old = mount_old(&cluster, release);
+/// Fills a cluster of the previous release, lets `replace` start the current binaries, and checks that nothing
+/// was lost.
+fn upgrade(name: &str, replace: impl FnOnce(&Cluster<'_>, &Mount)) {
+    let sandbox = Sandbox::heavy(name);
+    let cluster = start_with_disks(&sandbox);
+    let old = mount_old(&cluster, PREVIOUS);
     let original = fill(&sandbox, &old);
     fs::create_dir(old.path(".snapshots/before")).expect("create a snapshot");
 
@@ -113,7 +116,7 @@ fn upgrade(release: &str, name: &str, check_fence: MountCheck, replace: impl FnO
     revoked.revoke(&cluster);
     let options = MountOptions {
         options: Some(format!("token-file={}", token.file.display())),
-        program: Some(earlier_binary(release, "quorumfs-mount")),
+        program: Some(earlier_binary(PREVIOUS, "quorumfs-mount")),
         ..MountOptions::by_default()
     };
     let confined = Mount::start(&sandbox, "token", options);
@@ -169,22 +172,23 @@ fn upgrade(release: &str, name: &str, check_fence: MountCheck, replace: impl FnO
     assert!(fs::read(old.path("bucket/key")).expect("read") == [&data[..], b"end"].concat());
 
     change_and_look([old.directory(), new.directory()]);
-    check_fence(&cluster, &old);
+    assert_fence_works(&cluster, &old);
     assert_same_metadata(&cluster);
     assert_eq!(incarnations(&cluster), before);
 }
 
-pub fn upgrade_after_crash(release: &str, check_fence: MountCheck) {
-    upgrade(release, "upgrade-crashed", check_fence, |cluster, _| {
+#[test]
+fn upgrade_after_crash_keeps_everything() {
+    upgrade("upgrade-crashed", |cluster, _| {
         cluster.kill_all();
         cluster.start_all();
         cluster.wait_ready();
     });
 }
 
-/// `check_mixed` runs while only node 1 is upgraded.
-pub fn rolling_upgrade(release: &str, check_mixed: fn(&Cluster<'_>), check_fence: MountCheck) {
-    upgrade(release, "upgrade-rolling", check_fence, |cluster, mount| {
+#[test]
+fn rolling_upgrade_keeps_everything() {
+    upgrade("upgrade-rolling", |cluster, mount| {
         // Small files are inlined in the log, and large ones are stored as chunks.
         let content = |round: u64| vec![round as u8; [100, 50_000][round as usize % 2]];
         let rounds = AtomicU64::new(0);
@@ -202,7 +206,7 @@ pub fn rolling_upgrade(release: &str, check_mixed: fn(&Cluster<'_>), check_fence
                 cluster.start_node(slot);
                 cluster.wait_status(slot, "the cluster can lose 1 node");
                 if slot == 1 {
-                    check_mixed(cluster);
+                    assert_features_work(cluster);
                 }
                 let goal = rounds.load(Ordering::Relaxed) + 6;
                 wait_for("the mount works", HANG, || rounds.load(Ordering::Relaxed) >= goal);
@@ -226,14 +230,8 @@ fn assert_features_work(cluster: &Cluster<'_>) {
         assert_eq!(ask(cluster, 3, "/settings")["defer_xattrs"], defers);
         let owned = json!({"name": format!("anna-{slot}"), "scope": "write", "owner": "7:8"});
         http.post("/tokens", owned.to_string()).expect(&[201]);
-    }
-    // Later features wait for the upgrade of all nodes.
-    for slot in [1, 2] {
-        let refused = cluster.quorumfs(&[slot], &["webhook", "remove"]);
-        assert!(
-            String::from_utf8_lossy(&refused.stderr).contains("upgrade"),
-            "{refused:?}"
-        );
+        let removed = cluster.quorumfs(&[slot], &["webhook", "remove"]);
+        assert!(removed.status.success(), "{removed:?}");
     }
 }
 
@@ -243,33 +241,22 @@ fn assert_fence_works(cluster: &Cluster<'_>, old: &Mount) {
     assert_eq!(posix::errno(fs::create_dir(old.path("late"))), libc::EACCES);
 }
 
+/// The nodes are upgraded under a mount, a worker and a backup job, which follow later.
 #[test]
-fn upgrade_after_crash_keeps_everything() {
-    upgrade_after_crash(PREVIOUS, assert_fence_works);
-}
-
-#[test]
-fn rolling_upgrade_keeps_everything() {
-    rolling_upgrade(PREVIOUS, assert_features_work, assert_fence_works);
-}
-
-/// Nodes, a mount, a worker and a backup job are upgraded. Only `desk` keeps its programs.
-#[test]
-fn upgraded_machines_are_listed_and_older_ones_are_unknown() {
-    const NAMES: [&str; 8] = ["switch", "a", "b", "c", "laptop", "nuc", "safe", "desk"];
+fn clients_work_before_and_after_their_own_upgrade() {
+    const NAMES: [&str; 7] = ["switch", "a", "b", "c", "laptop", "nuc", "safe"];
     let sandbox = Sandbox::heavy("upgrade-machines");
     let old = earlier_binary(PREVIOUS, "quorumfs").with_file_name("");
     let mut all = machines(&sandbox, &programs(), NAMES);
     for (machine, name) in all.iter().zip(NAMES).skip(1) {
         boot(machine, &old, name);
     }
-    let [_, a, b, c, laptop, nuc, safe, desk] = &mut all;
+    let [_, a, b, c, laptop, nuc, safe] = &mut all;
     run(a, "quorumfs init a");
     for (guest, words, directory) in [
         (&*b, "b", ""),
         (c, "c", ""),
         (laptop, "anna --mount", "/mnt/shared"),
-        (desk, "desk --mount", "/mnt/shared"),
         (nuc, "worker1 --volumes", ""),
     ] {
         invite(a, words, guest);
@@ -277,6 +264,16 @@ fn upgraded_machines_are_listed_and_older_ones_are_unknown() {
     }
     fs::write(safe.home().join("job"), run(a, "quorumfs backup add vault")).expect("pass the invitation on");
     run(safe, "quorumfs backup init /mnt/backup --no-timer <job");
+
+    let use_volume = |script: &str| {
+        format!(
+            "{PLUGIN}
+            cd \"$(volume Mount data | python3 -c 'import json, sys; print(json.load(sys.stdin)[\"Mountpoint\"])')\"
+            {script}"
+        )
+    };
+    run(nuc, &format!("{PLUGIN} volume Create data"));
+    run(nuc, &use_volume("echo before >log; sync log"));
 
     let upgrade = |machine: &mut Machine, name| {
         machine.switch_off();
@@ -290,11 +287,20 @@ fn upgraded_machines_are_listed_and_older_ones_are_unknown() {
         upgrade(node, name);
         eventually(node, is_whole);
     }
+    run(laptop, "echo old >/mnt/shared/letter; sync /mnt/shared/letter");
+    run(
+        nuc,
+        &use_volume("echo after >>log; sync log; volume Create other"),
+    );
+    run(safe, "quorumfs backup run vault; grep -rqx old /mnt/backup");
+
     // Each machine does only what it would do after any boot.
-    let mount = "quorumfs-mount --token-file /etc/quorumfs/mounts/mnt-shared.token /mnt/shared";
+    let mount = "quorumfs-mount --token-file /etc/quorumfs/mounts/mnt-shared.token /mnt/shared
+        grep -x old /mnt/shared/letter";
+    let worker = use_volume("grep -x before log; grep -x after log");
     for (client, name, service) in [
         (&mut *laptop, "laptop", mount),
-        (nuc, "nuc", PLUGIN),
+        (nuc, "nuc", &worker),
         (safe, "safe", "quorumfs backup run vault"),
     ] {
         upgrade(client, name);
@@ -317,23 +323,5 @@ fn upgraded_machines_are_listed_and_older_ones_are_unknown() {
             list().iter().any(|found| found["id"].is_string() && is_it(found))
         });
     }
-    let (unknown, known): (Vec<_>, Vec<_>) = list().into_iter().partition(|found| found["id"].is_null());
-    assert_eq!(known.len(), 6, "{known:?}");
-    assert!(
-        unknown.len() == 1 && has(&unknown[0]["names"], "desk"),
-        "{unknown:?}"
-    );
-    run(a, "quorumfs machines | grep desk | grep unknown");
-
-    // An older program does not say where it runs, so only its present mounts can be fenced.
-    run(a, "quorumfs machines fence laptop --yes");
-    let fenced = a.run("quorumfs machines fence desk --yes");
-    assert_eq!(fenced.status.code(), Some(1), "{fenced:?}");
-    for client in [&*laptop, desk] {
-        eventually(
-            client,
-            "! { echo late >/mnt/shared/late && sync /mnt/shared/late; }",
-        );
-    }
-    run(a, "if quorumfs get late -; then exit 1; fi");
+    assert_eq!(list().len(), 6);
 }

@@ -24,9 +24,9 @@ fn joining_node_gets_known_spelling_of_zone() {
 }
 
 #[test]
-fn the_layout_is_enabled_and_changed_through_a_follower() {
+fn the_layout_is_changed_through_a_follower() {
     let sandbox = Sandbox::light("layout-commands");
-    let cluster = Cluster::builder(&sandbox).hashed().start();
+    let cluster = Cluster::start(&sandbox);
     let follower = cluster.leader() % 3 + 1;
     let http = cluster.http(follower);
     let run = |script: &str| {
@@ -37,16 +37,6 @@ fn the_layout_is_enabled_and_changed_through_a_follower() {
         let text = http.post(path, body).expect(&[status]).text();
         assert!(text.contains(reason), "{body}: {text}");
     };
-    refused("/layout/enable", r#"{"enabled": false}"#, 400, "unknown field");
-    refused(
-        "/membership/set",
-        r#"{"slot": 1, "zone": "attic"}"#,
-        409,
-        "quorumfs layout enable",
-    );
-    assert!(run("quorumfs layout").contains("no layout table"));
-
-    run("quorumfs layout enable");
     run("fails 'only two nodes would remain' quorumfs members remove 3 </dev/null");
     let counts = run("quorumfs members replicas 2; quorumfs members replicas 3; quorumfs layout wait 2>&1");
     assert!(counts.contains("replicas of file data: 2"), "{counts}");

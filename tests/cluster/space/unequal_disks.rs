@@ -1,4 +1,4 @@
-//! Honest space: `df` predicts what fits on unequal disks, with and without a layout table.
+//! Honest space: `df` predicts what fits on unequal disks.
 
 use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::healing::{ask, number};
@@ -12,18 +12,18 @@ const OVERHEAD_MEBIBYTES: u64 = 41;
 /// The largest node can hold only one replica of each chunk, so the others must hold two.
 const ALLOWED_MEBIBYTES: u64 = (48 + 48 + 160 + 160) / 2;
 
-fn start(sandbox: &Sandbox, has_table: bool) -> Cluster<'_> {
+fn start(sandbox: &Sandbox) -> Cluster<'_> {
     let mut builder = Cluster::builder(sandbox).nodes(5);
     for (slot, size) in (1..).zip(MEBIBYTES) {
         let disk = sandbox.small_disk(&format!("disk-{slot}"), size + OVERHEAD_MEBIBYTES);
         builder = builder.data_directory(slot, disk);
     }
-    if has_table { builder } else { builder.hashed() }.start()
+    builder.start()
 }
 
 /// Writes until ENOSPC, and checks `df` on the way. Returns the mebibytes that `df` offered at first, and
 /// those that fit.
-fn fill(cluster: &Cluster, status_at_two_thirds: &str) -> (u64, u64) {
+fn fill(cluster: &Cluster) -> (u64, u64) {
     let mount = cluster.mount();
     let df = || {
         let space = nix::sys::statvfs::statvfs(mount.directory()).expect("statvfs");
@@ -46,7 +46,7 @@ fn fill(cluster: &Cluster, status_at_two_thirds: &str) -> (u64, u64) {
         }
         stored += 2;
         if stored == 140 {
-            cluster.wait_status(5, status_at_two_thirds);
+            cluster.wait_status(5, "Healthy");
             wait_for("df shows what is stored and what is left", HANG, || {
                 let (used, free) = df();
                 is_near(used, stored) && is_near(free, offered - stored)
@@ -70,18 +70,10 @@ fn fill(cluster: &Cluster, status_at_two_thirds: &str) -> (u64, u64) {
 #[test]
 fn unequal_disks_reach_nine_tenths_of_capacity() {
     let sandbox = Sandbox::heavy("unequal-table");
-    let (offered, stored) = fill(&start(&sandbox, true), "Healthy");
+    let (offered, stored) = fill(&start(&sandbox));
     assert!(stored * 10 >= ALLOWED_MEBIBYTES * 9, "{stored} MiB fit");
     assert!(
         offered.abs_diff(ALLOWED_MEBIBYTES) <= ALLOWED_MEBIBYTES / 10,
         "df offered {offered} MiB"
     );
-}
-
-#[test]
-fn hashed_cluster_predicts_capacity_and_recommends_table() {
-    let sandbox = Sandbox::heavy("unequal-hashed");
-    let cluster = start(&sandbox, false);
-    cluster.wait_status(1, "in proportion to their sizes: run `quorumfs layout enable`");
-    fill(&cluster, "of its data stay on other nodes");
 }

@@ -87,11 +87,9 @@ fn start(plan: &Plan, flags: &str) -> Site {
         writes_directly: rand::random_bool(0.3),
         clock_rate: rand::random_range(0.98..1.02),
     });
-    let layout = if plan.is_hashed() { "hashed" } else { "table" };
     Site::start(
         nodes,
         &plan.machines,
-        layout,
         &format!("--probe-interval-ms 1000 {flags}"),
     )
 }

@@ -11,7 +11,7 @@
 //! 70 s or a day, usually right after a burst of work. A day lasts 75 simulated seconds, during which the
 //! clocks advance by a day.
 //!
-//! A run has three or five equal nodes, with a layout table or with hashed placement. Links between nodes
+//! A run has three or five equal nodes. Links between nodes
 //! have no bandwidth limit, and runs with a slow uplink write no file larger than 70 kB. Two thirds of the
 //! mounts have `durability=fsync`.
 
@@ -165,8 +165,6 @@ impl Feature {
 pub struct Plan {
     pub features: Vec<Feature>,
     pub founders: usize,
-    /// The value of `--layout`.
-    pub layout: &'static str,
     pub mounts: Vec<Durability>,
     /// The bandwidth of each mount's uplink, if it is limited.
     pub uplinks_mbit: Vec<Option<u64>>,
@@ -207,7 +205,6 @@ impl Plan {
             // Restores and tokens make the mounts commit, so half of the runs leave the queues alone.
             features: Feature::draw(one_of(&[0.0, 0.0, 0.2, 0.5])),
             founders: one_of(&[3, 3, 3, 5]),
-            layout: one_of(&["table", "table", "hashed"]),
             uplinks_mbit: mounts.iter().map(uplink).collect(),
             has_slow_disks: !is_gentle && random_bool(0.1),
             mounts,
@@ -239,7 +236,6 @@ impl Plan {
         Plan {
             features: Vec::new(),
             founders: 3,
-            layout: "table",
             mounts: vec![durability; 2],
             uplinks_mbit: vec![None; 2],
             has_slow_disks: false,

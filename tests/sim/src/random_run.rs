@@ -70,7 +70,7 @@ async fn execute(plan: &'static Plan, programs: &'static [Box<dyn Program>]) {
     history::enable();
     plan.set_limits();
     let nodes = Nodes::prepare(SLOTS, plan.founders, 1, || plan.some_hardware());
-    let site = Site::start(nodes, &<[Equipment; SLOTS]>::default(), plan.layout, plan.flags());
+    let site = Site::start(nodes, &<[Equipment; SLOTS]>::default(), plan.flags());
     let work = async {
         let mount = truth::watch(&site, CENSUS_MS, Box::pin(course(plan, programs, &site))).await?;
         // Sessions of machines that lost power expire after a minute, which is longer than most runs.

@@ -143,7 +143,7 @@ pub async fn run(words: Vec<String>, no_deferring: bool) {
     history::enable();
     let plan = Plan::plain(script.durability, None);
     let nodes = Nodes::prepare(SLOTS, plan.founders, 1, || plan.some_hardware());
-    let site = Site::start(nodes, &<[Equipment; SLOTS]>::default(), plan.layout, plan.flags());
+    let site = Site::start(nodes, &<[Equipment; SLOTS]>::default(), plan.flags());
     let laptop = Machine::new("laptop", plan.some_hardware());
     tokio::select! {
         outcome = script.run_desk(&site.nodes, laptop).boxed_local() => {

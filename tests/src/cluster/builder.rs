@@ -67,11 +67,6 @@ impl<'a> ClusterBuilder<'a> {
         self
     }
 
-    /// Bootstraps the cluster without a layout table, as earlier releases did.
-    pub fn hashed(self) -> Self {
-        self.arguments(&["--layout", "hashed"])
-    }
-
     /// Sets a prefix for the names of data directories and logs, for tests with several clusters.
     pub fn name(mut self, name: &str) -> Self {
         self.name = format!("{name}-");

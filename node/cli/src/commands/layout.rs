@@ -6,7 +6,7 @@ use bytesize::ByteSize;
 use clap::Subcommand;
 use jiff::SignedDuration;
 use quorumfs_api::membership::{
-    EnableRequest, LayoutMember, LayoutView, MembershipView, RebalanceProgress, RebuildAfterRequest,
+    LayoutMember, LayoutView, MembershipView, RebalanceProgress, RebuildAfterRequest,
 };
 use quorumfs_api_client::{Node, decode, present};
 use quorumfs_local::output::Column::{Left, Right};
@@ -20,9 +20,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Subcommand)]
 pub enum LayoutAction {
-    /// Turn on weights, zones, witnesses and automatic rebuilds in an upgraded cluster. This may move data,
-    /// and cannot be undone.
-    Enable,
     /// Set how long a node may be silent before its data is rebuilt on the other nodes.
     RebuildAfter {
         /// A time such as 30m, 1h or 2d, or `never`.
@@ -36,7 +33,6 @@ pub enum LayoutAction {
 pub fn run(node: &Node, action: Option<&LayoutAction>, json: bool) -> anyhow::Result<()> {
     let response = match action {
         None => node.json("/layout"),
-        Some(LayoutAction::Enable) => node.post("/layout/enable", &EnableRequest {}),
         Some(LayoutAction::RebuildAfter { time }) => {
             let seconds = time.0.map(u32::try_into).transpose()?;
             node.post("/layout/rebuild-after", &RebuildAfterRequest { seconds })
@@ -72,10 +68,7 @@ fn wait(node: &Node) -> anyhow::Result<Value> {
 pub fn show(layout: LayoutView) {
     let rebalance = layout.rebalance.as_ref().map(rebalance_line);
     if !layout.enabled {
-        say!("The cluster has no layout table, so it spreads its data evenly over the voters.");
-        say!(
-            "`quorumfs layout enable` turns on weights, zones, witnesses and automatic rebuilds. It cannot be undone."
-        );
+        say!("The cluster has no layout table yet. It creates one as soon as all its members respond.");
         if let Some(line) = rebalance {
             say!("{line}");
         }

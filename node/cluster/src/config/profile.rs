@@ -16,14 +16,6 @@ const WEIGHT_BYTES_MIN: u64 = 1_000_000;
 /// Keeps the sum of all weights within 64 bits.
 const WEIGHT_BYTES_MAX: u64 = 1 << 56;
 
-/// How a new cluster places its data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, clap::ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum LayoutKind {
-    Table,
-    Hashed,
-}
-
 /// A valid weight, in bytes.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(try_from = "String")]
@@ -78,8 +70,7 @@ pub struct Profile {
     pub zone: Option<String>,
     /// The weight to use in place of the capacity. A witness has 0.
     pub fixed_weight_bytes: Option<u64>,
-    /// Whether the node would bootstrap a cluster with a layout table. In the report of a member: whether it
-    /// did.
+    /// Whether the node has bootstrapped its cluster with a layout table, or has no cluster yet.
     pub begins_table: bool,
     /// The node's preference as leader, which also breaks ties between possible voters.
     pub leader_priority: u32,

@@ -101,7 +101,7 @@ fn zone_and_weight_are_checked_and_compared_with_the_table() {
     let difference = given.difference_from(2, &usual.first_record(7)).unwrap();
     assert!(difference.contains("members set 2 --zone cellar --weight 2000000000"));
     assert!(with(&["--witness"]).unwrap().first_record(7).is_witness());
-    assert!(usual.begins_table && !with(&["--layout", "hashed"]).unwrap().begins_table);
+    assert!(usual.begins_table && with(&["--layout", "hashed"]).unwrap() == usual);
     for (flags, words) in [
         (["--zone", ""], "not the name of a zone"),
         (["--weight", "2"], "such as 500GB"),

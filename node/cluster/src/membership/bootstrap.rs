@@ -31,7 +31,7 @@ use quorumfs_wire as wire;
 use sha2::Digest as _;
 use tracing::{error, info, warn};
 
-use super::first_layout::{OwnProfile, first_layout};
+use super::first_layout::{OwnProfile, first_voters};
 use super::identity::{DataDirectory, IdentityError, Membership};
 use super::relocation::Relocations;
 use crate::config::{Config, Profile};
@@ -249,8 +249,7 @@ struct Reply {
     confirms_removal: bool,
     /// The address of the leader of this node's cluster, if the peer knows it.
     leader: Option<String>,
-    /// `None` if the peer runs an older release.
-    profile: Option<Profile>,
+    profile: Profile,
 }
 
 async fn ask_all(
@@ -267,7 +266,7 @@ async fn ask_all(
                 cluster: None,
                 empty: true,
                 initial_members: Vec::new(),
-                profile: Some(profile.clone()),
+                profile: profile.clone(),
                 knows_us: None,
                 confirms_removal: false,
                 leader: None,
@@ -289,7 +288,7 @@ async fn ask_all(
             knows_us: answer.asker_is_member,
             confirms_removal: answer.asker_was_removed,
             leader: answer.leader,
-            profile: answer.profile.map(Profile::from),
+            profile: answer.profile.unwrap_or_default().into(),
         })
     });
     futures::future::join_all(asked).await
@@ -352,10 +351,7 @@ fn decide(
                     cluster,
                     initial_members: answer.initial_members.clone(),
                 },
-                begins_table: answer
-                    .profile
-                    .as_ref()
-                    .is_some_and(|profile| profile.begins_table),
+                begins_table: answer.profile.begins_table,
             });
         }
     }
@@ -408,12 +404,12 @@ fn decide(
             ));
         }
     }
-    let first = first_layout(&Vec::from_iter(heard.iter().map(|answer| answer.profile.clone())))?;
-    if !first.voters.contains(&own.id.slot) {
+    let voters = first_voters(&Vec::from_iter(heard.iter().map(|answer| &answer.profile)))?;
+    if !voters.contains(&own.id.slot) {
         return Err("this node joins once the voters have bootstrapped the cluster".to_string());
     }
     let mut initial_members: Vec<Member> = heard.iter().map(|answer| answer.node.clone()).collect();
-    initial_members.retain(|member| first.voters.contains(&member.id.slot));
+    initial_members.retain(|member| voters.contains(&member.id.slot));
     let mut digest = sha2::Sha256::new();
     for member in &initial_members {
         digest.update(member.id.slot.to_be_bytes());
@@ -426,7 +422,7 @@ fn decide(
             cluster: ClusterId(cluster),
             initial_members,
         },
-        begins_table: first.begins_table,
+        begins_table: true,
     })
 }
 
@@ -455,7 +451,7 @@ mod tests {
             knows_us: None,
             confirms_removal: false,
             leader: None,
-            profile: None,
+            profile: Profile::default(),
         })
     }
 
@@ -517,7 +513,7 @@ mod tests {
                 knows_us: None,
                 confirms_removal: false,
                 leader: None,
-                profile: None,
+                profile: Profile::default(),
             })
         };
         let own = member(3, 13);
@@ -544,7 +540,7 @@ mod tests {
             knows_us: None,
             confirms_removal: false,
             leader: None,
-            profile: None,
+            profile: Profile::default(),
         });
         let answers = [empty(1), made, empty(3)];
         assert!(matches!(

@@ -24,7 +24,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorumfs_planner::voters::PAUSED_MEMBERS_MAX;
 use quorumfs_proto::layout::{LayoutChange, LayoutTable, MemberRecord, Slot};
 use quorumfs_proto::{FsError, Member, NodeId};
 use quorumfs_runtime::{Step, StepResult};
@@ -193,14 +192,9 @@ impl MembershipChanges {
                 .require_no_theft()
                 .map_err(ChangeError::Refused)?;
         }
-        let (limit, remedy) = if self.context.placement.enabled_table().is_some() || self.awaits_table() {
-            (MEMBERS_MAX, "")
-        } else {
-            (PAUSED_MEMBERS_MAX, ", or run `quorumfs layout enable`")
-        };
-        if is_new_slot && slots.len() >= limit {
+        if is_new_slot && slots.len() >= MEMBERS_MAX {
             return Err(ChangeError::Refused(format!(
-                "the cluster has {limit} members already; remove one first{remedy}"
+                "the cluster has {MEMBERS_MAX} members already; remove one first"
             )));
         }
         if is_new_slot || if_silent == IfSilent::Replace {
@@ -288,11 +282,11 @@ impl MembershipChanges {
             };
             self.context.consensus.finish_change(former).await?;
         }
-        if let Some(table) = self.context.metadata.layout() {
-            return self.follow_table(&table).await;
+        // A cluster without a table gets one as soon as its voters have settled.
+        match self.context.metadata.layout() {
+            Some(table) => self.follow_table(&table).await,
+            None => Ok(()),
         }
-        let present = LayoutTable::paused(self.context.placement.hashed_group());
-        self.adjust_voters(&present, &BTreeSet::new()).await
     }
 
     /// Returns the layout table, including all changes that earlier leaders have committed.
@@ -320,12 +314,6 @@ impl MembershipChanges {
                 Ok(true)
             }
         }
-    }
-
-    /// Whether the cluster was bootstrapped with weights and zones, and they are not in effect yet.
-    pub fn awaits_table(&self) -> bool {
-        let reports = || self.health.members().into_iter().filter_map(|view| view.report);
-        self.context.placement.enabled_table().is_none() && reports().any(|report| report.begins_table)
     }
 
     /// Whether the member in `slot` is a witness.

@@ -10,7 +10,7 @@ use axum::Json;
 use axum::extract::State;
 use quorumfs_api::errors;
 use quorumfs_api::membership::{
-    EnableRequest, LayoutMember, LayoutView, MaintenanceRequest, RebuildAfterRequest, SetMemberRequest,
+    LayoutMember, LayoutView, MaintenanceRequest, RebuildAfterRequest, SetMemberRequest,
 };
 use quorumfs_api::metrics::{HardwareReport, RebalanceFigures};
 use quorumfs_proto::layout::{GROUP_COUNT, LayoutTable, Participation};
@@ -23,13 +23,12 @@ use quorumfs_node_cluster::config::{check_weight, check_zone};
 use quorumfs_node_cluster::replication::report::encode_disk;
 use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
-use quorumfs_node_gateway::files::json_body::{json_body, json_body_or_none};
+use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_status::members::disk_summary;
 
 pub(super) fn routes() -> super::Routes {
     super::Routes::new()
         .routes(routes!(show))
-        .routes(routes!(enable))
         .routes(routes!(set_rebuild_after))
         .routes(routes!(set_maintenance))
         .routes(routes!(set_member))
@@ -49,26 +48,6 @@ async fn show(State(node): State<Arc<Node>>) -> Result<Json<LayoutView>, ApiErro
     let parts = parts(&node)?;
     parts.rebalancer.refresh().await;
     Ok(Json(layout_view(parts)))
-}
-
-/// Gives an upgraded cluster a layout table.
-///
-/// Data is then rebalanced by weight and zone in the background. This cannot be undone.
-#[utoipa::path(
-    post,
-    path = "/layout/enable",
-    tag = "membership",
-    request_body = EnableRequest,
-    responses(
-        (status = 200, description = "The cluster has a layout table", body = LayoutView),
-        (status = 400, description = "The body is not empty"),
-        (status = 409, description = "Not all members are upgraded"),
-        (status = 503, description = "There is no leader, or a voter does not respond"),
-    )
-)]
-async fn enable(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<LayoutView>, ApiError> {
-    let EnableRequest {} = json_body_or_none(body, "{}")?;
-    forward(node, AdminRequest::EnableLayout).await
 }
 
 /// Sets how long a member may be silent before its data is rebuilt on the others.

@@ -180,13 +180,7 @@ async fn remove(
         None
     } else {
         status = StatusCode::ACCEPTED;
-        let caveat = match parts(&node)?.context.metadata.layout() {
-            Some(_) => "",
-            None => "; if the leader changes, repeat the request",
-        };
-        Some(format!(
-            "{pending}. The removal continues in the background{caveat}"
-        ))
+        Some(format!("{pending}. The removal continues in the background"))
     };
     Ok((status, Json(view)))
 }

@@ -141,11 +141,10 @@ impl Rebalancer {
     /// data.
     pub fn notices(&self) -> Vec<String> {
         let Some(outlook) = self.latest_outlook().filter(|outlook| !outlook.table.is_paused()) else {
-            let is_delayed =
-                self.changes.awaits_table() && self.health.members().iter().any(MemberState::is_unreachable);
+            let is_delayed = self.health.members().iter().any(MemberState::is_unreachable);
             return Vec::from_iter(is_delayed.then(|| {
-                "zones and weights take effect once all initial members have responded: \
-                 start the missing nodes"
+                "zones, weights and automatic rebuilds take effect once all members have responded: start, replace or \
+                 remove the missing nodes"
                     .to_string()
             }));
         };

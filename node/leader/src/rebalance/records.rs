@@ -9,10 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorumfs_api::membership::{check_spelling, check_spellings, other_spelling};
+use quorumfs_api::membership::{check_spelling, other_spelling};
 use quorumfs_planner::departure::has_groups;
 use quorumfs_proto::layout::{LayoutChange, LayoutSettings, LayoutTable, MemberRecord, Participation, Slot};
-use quorumfs_proto::level;
 use tracing::{info, warn};
 
 use super::{Outlook, Rebalancer};
@@ -29,51 +28,37 @@ pub struct MemberChange {
 }
 
 impl Rebalancer {
-    /// Gives the cluster a table of its present placement, once all members support that.
+    /// Gives the cluster a table of its present placement, so that it can be repaired while a member is silent.
     pub(super) async fn begin_paused(&self) -> Result<(), ChangeError> {
-        // Without its own report, this node cannot tell whether it has bootstrapped the cluster with weights
-        // and zones.
-        if self.context.feature_level() >= level::PAUSED_LAYOUT
-            && self.reports().values().any(Option::is_some)
-        {
-            let _turn = self.settled_turn().await?;
-            self.propose(
-                0,
-                LayoutChange::BeginPaused(self.context.placement.hashed_group()),
-            )
-            .await?;
-        }
-        Ok(())
+        let _turn = self.settled_turn().await?;
+        let change = LayoutChange::BeginPaused(self.context.placement.hashed_group());
+        self.propose(0, change).await.map(drop)
     }
 
-    /// Puts the weights and zones of the members' settings into effect.
-    pub async fn enable(&self) -> Result<(), ChangeError> {
-        self.changes.must_lead()?;
-        if self.context.feature_level() < level::LAYOUT {
-            return Err(ChangeError::Refused(
-                "not all members are known to support a layout table: upgrade and start all of them, then try again".to_string(),
-            ));
-        }
-        while self.context.placement.enabled_table().is_none() {
+    /// Puts the weights and zones of the members' settings into effect, in a new or a hashed cluster. Returns
+    /// false while a member that stores data or votes is silent.
+    pub(super) async fn enable(&self) -> Result<bool, ChangeError> {
+        if self.context.metadata.layout().is_none() {
+            // Spares a healthy cluster the paused table.
             self.health.refresh().await;
-            let _turn = self.settled_turn().await?;
-            let (based_on, change) = match self.context.metadata.layout() {
-                Some(table) if !table.is_paused() => break,
-                Some(table) => (
-                    table.epoch,
-                    LayoutChange::Resume(self.configured_records(&table)?),
-                ),
-                None => {
-                    let group = self.context.placement.hashed_group();
-                    let members = self.configured_records(&LayoutTable::paused(group.clone()))?;
-                    (0, LayoutChange::Begin { members, group })
-                }
-            };
-            if self.propose(based_on, change).await? {
-                info!("the cluster now places its data by a layout table");
-            }
         }
-        Ok(())
+        let _turn = self.settled_turn().await?;
+        let table = self.context.metadata.layout();
+        let group = self.context.placement.hashed_group();
+        let paused = table
+            .clone()
+            .unwrap_or_else(|| Arc::new(LayoutTable::paused(group.clone())));
+        let Some(members) = self.configured_records(&paused) else {
+            return Ok(false);
+        };
+        let (based_on, change) = match table {
+            Some(table) => (table.epoch, LayoutChange::Resume(members)),
+            None => (0, LayoutChange::Begin { members, group }),
+        };
+        if self.propose(based_on, change).await? {
+            info!("the cluster now places its data by a layout table");
+        }
+        Ok(true)
     }
 
     /// Keeps the voters from changing while the result lives.
@@ -87,12 +72,17 @@ impl Rebalancer {
         Ok(turn)
     }
 
-    /// Returns the records that the members' settings call for in place of those of the `paused` table.
-    fn configured_records(&self, paused: &LayoutTable) -> Result<BTreeMap<Slot, MemberRecord>, ChangeError> {
-        let reports = self.reports().into_iter();
-        let mut members = BTreeMap::from_iter(
-            reports.filter_map(|(slot, report)| Some((slot, report?.first_record.clone()?))),
-        );
+    /// Returns the records that the members' settings call for in place of those of the `paused` table, once
+    /// they are known. A setting that `quorumfs members set` would refuse is left out, and its node reports that.
+    fn configured_records(&self, paused: &LayoutTable) -> Option<BTreeMap<Slot, MemberRecord>> {
+        let reports = self.reports();
+        let mut members = BTreeMap::new();
+        for (slot, report) in &reports {
+            if let Some(mut record) = report.as_ref().and_then(|report| report.first_record.clone()) {
+                adopt_spelling(&mut record, &members);
+                members.insert(*slot, record);
+            }
+        }
         let voters = self.context.consensus.voters();
         for (slot, old) in &paused.members {
             if old.participation != Participation::In {
@@ -100,24 +90,21 @@ impl Rebalancer {
             } else if !members.contains_key(slot)
                 && (has_groups(paused, *slot) || voters.iter().any(|voter| voter.slot == *slot))
             {
-                return Err(ChangeError::Unavailable(format!(
-                    "node {slot} does not respond, so its size and zone are unknown: start it or replace it first"
-                )));
+                return None;
             }
         }
-        // A new cluster has no replicas to lose, and its zones were checked when it was bootstrapped.
-        if !self.changes.awaits_table() {
-            check_spellings(&zones(&members, None)).map_err(ChangeError::Refused)?;
-            for slot in members
-                .keys()
-                .filter(|slot| members[slot].is_witness() && has_groups(paused, **slot))
-            {
-                check_witness(&members, *slot).map_err(|reason| {
-                    ChangeError::Refused(format!("{reason}, or take `witness` out of its settings"))
-                })?;
+        // A new cluster has no replicas to lose.
+        if !reports.values().flatten().any(|report| report.begins_table) {
+            for slot in Vec::from_iter(members.keys().copied()) {
+                if members[&slot].is_witness()
+                    && has_groups(paused, slot)
+                    && check_witness(&members, slot).is_err()
+                {
+                    members.get_mut(&slot)?.fixed_weight_bytes = None;
+                }
             }
         }
-        Ok(members)
+        Some(members)
     }
 
     /// Sets how long a member or a disk may be absent before its data is rebuilt. `None` means never.
@@ -187,15 +174,7 @@ impl Rebalancer {
             if table.is_paused() {
                 (record.zone, record.fixed_weight_bytes) = (None, None);
             }
-            // The node is a member already. It reports that the spelling in its settings has no effect.
-            let known = zones(&table.members, None);
-            if let Some(other) = record
-                .zone
-                .as_deref()
-                .and_then(|zone| other_spelling(zone, &known))
-            {
-                record.zone = Some(other.into());
-            }
+            adopt_spelling(&mut record, &table.members);
             return Some((slot, record));
         }
         let now_s = self.context.stamps.now().seconds;
@@ -273,14 +252,25 @@ impl Rebalancer {
         self.changes.must_lead()?;
         self.changes.latest_table().await?;
         self.context.placement.enabled_table().ok_or_else(|| {
-            if self.changes.awaits_table() {
-                ChangeError::Unavailable("the cluster is creating its layout table; try again".to_string())
-            } else {
-                ChangeError::Refused(
-                    "the cluster has no layout table: run `quorumfs layout enable` first".to_string(),
-                )
-            }
+            ChangeError::Unavailable(
+                "the cluster is creating its layout table, which needs all members: start, replace or remove those that \
+                 do not respond"
+                    .to_string(),
+            )
         })
+    }
+}
+
+/// Spells the zone of a new `record` as the other `members` do. Its node reports that its own spelling has no
+/// effect.
+fn adopt_spelling(record: &mut MemberRecord, members: &BTreeMap<Slot, MemberRecord>) {
+    let known = zones(members, None);
+    if let Some(other) = record
+        .zone
+        .as_deref()
+        .and_then(|zone| other_spelling(zone, &known))
+    {
+        record.zone = Some(other.into());
     }
 }
 

@@ -27,8 +27,6 @@ pub struct Hardware {
     pub spread: Arc<Spread>,
     /// The free space.
     pub space: ClusterSpace,
-    /// Whether all members support a layout table.
-    pub supports_table: bool,
 }
 
 impl Hardware {
@@ -101,28 +99,5 @@ impl Hardware {
             advice,
             members: members.iter().map(|member| member.id.slot).collect(),
         })
-    }
-
-    /// Recommends a layout table if the cluster has none and would gain space from one.
-    pub(super) fn recommendation(&self, members: &[MemberState]) -> Option<String> {
-        if !self.supports_table || self.is_layout_enabled() {
-            return None;
-        }
-        let sizes = || reports(members).map(|report| report.usable_bytes);
-        let smallest = sizes().min()?;
-        let largest = sizes().max()?;
-        let is_spread = members.len() > self.spread.copies().max(2);
-        let gain = if is_spread && members.len().is_multiple_of(2) {
-            "use the space of every node, whether or not it votes"
-        } else if is_spread && smallest < largest / 5 * 4 {
-            "fill unequal disks in proportion to their sizes"
-        } else if members.len() == 3 && sizes().filter(|size| smallest < size / 4).count() == 2 {
-            "let the smallest node be a witness, so that it does not limit the capacity"
-        } else {
-            return None;
-        };
-        Some(format!(
-            "a layout table would {gain}: run `quorumfs layout enable`"
-        ))
     }
 }

@@ -62,7 +62,6 @@ fn facts(letters: &str) -> Facts {
             },
             spread: Arc::new(Spread::hashed(ids().map(|id| id.slot), 3)),
             space: Default::default(),
-            supports_table: true,
         }),
         voters: [members.iter().map(|member| member.id).collect()]
             .into_iter()

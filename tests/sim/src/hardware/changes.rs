@@ -30,10 +30,6 @@ pub async fn make(site: &Site, change: Change, subject: Option<&Host>) {
     tell_fault(format_args!("{change:?} with node-{}", host.node.slot));
     match change {
         Change::Nothing => {}
-        Change::Enable => {
-            site.order("/layout/enable", &json!({})).await;
-            site.has_table.set(true);
-        }
         Change::Join => join(site),
         Change::Remove => remove(site, &[host]).await,
         Change::Swap => {
@@ -80,10 +76,8 @@ pub async fn set_replicas(site: &Site, replicas: usize) {
 }
 
 pub async fn set_rebuild_after(site: &Site, seconds: Option<u32>) {
-    if site.has_table.get() {
-        site.order("/layout/rebuild-after", &json!({ "seconds": seconds }))
-            .await;
-    }
+    site.order("/layout/rebuild-after", &json!({ "seconds": seconds }))
+        .await;
 }
 
 /// Like [`wait_until`], but gives up when `host` is destroyed or removed.

@@ -33,10 +33,6 @@ pub async fn suffer(site: &Site, round: &Round, subject: Option<&Host>) {
     if !tolerates_loss || site.view.borrow().f == 0 {
         return;
     }
-    // The table can be enabled only while all voters respond.
-    while loss == Loss::DeadNode && !site.has_table.get() {
-        sleep_ms(10).await;
-    }
     let host = site.victim(cues::some_steps().await);
     // In a swap, the removal may have overtaken the join meanwhile. That leaves a single voter, which the
     // view shows only later.
@@ -49,8 +45,7 @@ pub async fn suffer(site: &Site, round: &Round, subject: Option<&Host>) {
         Loss::DeadZone => {
             let view = site.wait_for_view().await;
             let zone = site.zone_around(host.node.slot);
-            let keeps_voters =
-                leaving == 0 && !matches!(round.change, Change::Join | Change::Rezone | Change::Enable);
+            let keeps_voters = leaving == 0 && !matches!(round.change, Change::Join | Change::Rezone);
             let survives = (&view.voters - &zone).len() > view.f && !site.data_slots().is_subset(&zone);
             if keeps_voters && !view.is_changing && survives {
                 destroy(site, round, &zone).await;

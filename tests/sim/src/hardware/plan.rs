@@ -4,7 +4,7 @@
 //! to three rounds. The events of a round overlap. In two rounds out of three, a silent member is rebuilt
 //! after one or two seconds.
 //!
-//! - One change: the table is enabled; a member joins, is removed, or both; a weight, a zone or the number of
+//! - One change: a member joins, is removed, or both; a weight, a zone or the number of
 //!   replicas changes; a disk is added or drained, or a wrong one is offered; or a member is stopped for
 //!   maintenance.
 //! - At most one loss: a node or a zone is destroyed; a home disk is replaced; another disk fails, hangs, or
@@ -31,8 +31,6 @@ const MEMBERS_MAX: usize = 7;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     Nothing,
-    /// A cluster with hashed placement gets a table.
-    Enable,
     Join,
     Remove,
     /// One member joins while another is removed.
@@ -242,13 +240,8 @@ impl Mishap {
 
 impl Plan {
     pub fn draw() -> Plan {
-        let is_hashed = random_bool(0.12);
-        let founders = if is_hashed {
-            weighted(&[(1, 1), (3, 5), (5, 4), (MEMBERS_MAX, 1)])
-        } else {
-            weighted(&[(1, 2), (2, 3), (3, 9), (4, 9), (5, 4), (6, 2), (MEMBERS_MAX, 1)])
-        };
-        let mut rounds = Vec::from_iter(is_hashed.then(|| Round::draw(Change::Enable)));
+        let founders = weighted(&[(1, 2), (2, 3), (3, 9), (4, 9), (5, 4), (6, 2), (MEMBERS_MAX, 1)]);
+        let mut rounds = Vec::new();
         while rounds.is_empty() || (rounds.len() < 3 && random_bool(0.2)) {
             rounds.push(Round::draw(weighted(&CHANGES)));
         }
@@ -265,9 +258,9 @@ impl Plan {
                     .collect(),
             }
         }));
-        // The initial members include a witness only if they have a table and two other members.
+        // The initial members include a witness only if they have two other members.
         if random_bool(0.35) {
-            let first = if is_hashed || founders < 3 { founders } else { 0 };
+            let first = if founders < 3 { founders } else { 0 };
             let witness = &mut machines[random_range(first..=founders)];
             witness.weight = Weight::Witness;
             witness.disks_mib.clear();
@@ -295,9 +288,5 @@ impl Plan {
 
     pub fn forks_history(&self) -> bool {
         matches!(self.mishap, Some(Mishap::ForkedHistory { .. }))
-    }
-
-    pub fn is_hashed(&self) -> bool {
-        self.rounds[0].change == Change::Enable
     }
 }

@@ -121,7 +121,7 @@ fn check_redundancy(site: &Site) -> anyhow::Result<()> {
             .iter()
             .any(|slot| !slots.is_subset(&site.zone_around(*slot)))
     };
-    let needs_zones = site.has_table.get() && due > 1 && spans_zones(&data);
+    let needs_zones = due > 1 && spans_zones(&data);
     for value in site.files.borrow().keys() {
         let slots = &Slots::from_iter(replicas[value].iter().copied()) & &data;
         ensure!(
@@ -170,7 +170,7 @@ pub async fn wait_until_safe(site: &Site) {
     wait_until("the cluster has converged (P7)", async || {
         let node = site.some_node()?;
         let layout = site.nodes.get(node, "/layout").await?;
-        ensure!(layout["enabled"] == site.has_table.get(), "{layout}");
+        ensure!(layout["enabled"] == true, "{layout}");
         ensure!(layout["rebalance"].is_null(), "{}", layout["rebalance"]);
         check_members(site, &site.view_of(node).await?)?;
         check_redundancy(site)?;
@@ -194,9 +194,9 @@ pub async fn wait_until_safe(site: &Site) {
     site.destroyed.borrow_mut().clear();
     site.is_recovering.set(false);
     site.floor.set(replicas_due(site));
-    site.knows_zones.set(site.has_table.get());
+    site.knows_zones.set(true);
     for file in site.files.borrow_mut().values_mut() {
-        file.respects_zones = site.has_table.get();
+        file.respects_zones = true;
     }
 }
 

@@ -197,7 +197,6 @@ pub struct Site {
     /// The disks, the files or the view have changed since the last check.
     pub needs_check: Cell<bool>,
     pub replicas: Cell<usize>,
-    pub has_table: Cell<bool>,
     /// The cluster has a table with the true zones.
     pub knows_zones: Cell<bool>,
     /// A node cannot know yet that it has lost a disk.
@@ -219,7 +218,7 @@ pub struct Site {
 
 impl Site {
     /// Starts the initial members. All nodes get `flags`.
-    pub fn start(nodes: Nodes, machines: &[Equipment], layout: &str, flags: &str) -> Site {
+    pub fn start(nodes: Nodes, machines: &[Equipment], flags: &str) -> Site {
         let hosts = nodes.all.iter().zip(machines).map(|(node, equipment)| {
             let weight = match equipment.weight {
                 Weight::Capacity => String::new(),
@@ -238,7 +237,7 @@ impl Site {
                 is_frozen: Cell::default(),
                 scrub_interval_s: Cell::new(SCRUB_INTERVAL_S),
                 disks: RefCell::new(vec![Disk::new(node.machine.root_volume())]),
-                flags: format!("{weight} --layout {layout} --sweep-interval-s 2 {flags}"),
+                flags: format!("{weight} --sweep-interval-s 2 {flags}"),
             };
             host.write_settings();
             for mib in &equipment.disks_mib {
@@ -256,7 +255,6 @@ impl Site {
             destroyed: RefCell::default(),
             needs_check: Cell::default(),
             replicas: Cell::new(3),
-            has_table: Cell::new(layout == "table"),
             knows_zones: Cell::default(),
             has_unnoticed_loss: Cell::default(),
             filled: RefCell::default(),

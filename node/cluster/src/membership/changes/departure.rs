@@ -255,7 +255,7 @@ impl MembershipChanges {
     }
 
     /// Removes learners that an administrator has declared lost. The caller must hold the turn.
-    pub(super) async fn release_lost(&self, slots: BTreeSet<Slot>) -> Result<(), ChangeError> {
+    async fn release_lost(&self, slots: BTreeSet<Slot>) -> Result<(), ChangeError> {
         match gate::release_lost(slots, |slot| self.responds(slot)) {
             Some(release) => self.release(&release).await,
             None => Ok(()),

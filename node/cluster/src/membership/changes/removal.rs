@@ -48,7 +48,9 @@ impl MembershipChanges {
     ) -> Result<Option<String>, ChangeError> {
         self.must_lead()?;
         let deadline = Instant::now() + REMOVAL_WAIT;
-        let table = self.latest_table().await?;
+        if self.latest_table().await?.is_none() {
+            return Err(unavailable("the cluster is creating its layout table; try again"));
+        }
         let awaited = slots & &self.context.placement.quorum().awaited();
         if let (Some(slot), DataLoss::Prevent) = (awaited.first(), data_loss) {
             return Err(ChangeError::Refused(format!(
@@ -68,9 +70,6 @@ impl MembershipChanges {
         if data_loss == DataLoss::Accept {
             self.require_silent(&slots).await?;
         }
-        if table.as_ref().is_none_or(|table| table.is_paused()) {
-            self.require_odd_voters(&slots)?;
-        }
         for slot in awaited {
             let _turn = self.turn().await;
             if !self.member_slots().contains(&slot) {
@@ -81,19 +80,7 @@ impl MembershipChanges {
                 );
             }
         }
-        if table.is_some() {
-            return self.depart(&slots, data_loss, deadline).await;
-        }
-        // A dead member keeps the feature level from rising, so there must be a way to get rid of it without
-        // a table.
-        let _turn = self.turn().await;
-        if data_loss == DataLoss::Accept && !slots.iter().any(|slot| self.votes(*slot)) {
-            return self.release_lost(slots).await.map(|()| None);
-        }
-        Err(unavailable(
-            "nodes can be removed once all members run this release: upgrade or start them, replace a dead voter in its \
-             slot with --replace, or remove a dead learner with --accept-loss",
-        ))
+        self.depart(&slots, data_loss, deadline).await
     }
 
     /// Cancels any removal of the members in `slots`.
@@ -124,21 +111,6 @@ impl MembershipChanges {
             ))),
             None => Ok(()),
         }
-    }
-
-    /// While the planner is paused, only voters store data, so no removal may cost a remaining member its
-    /// vote.
-    fn require_odd_voters(&self, slots: &BTreeSet<Slot>) -> Result<(), ChangeError> {
-        let voters = self.voter_slots();
-        let staying = &(&self.member_slots() - slots) - &self.departing();
-        let left = voters.difference(slots).count();
-        if left.is_multiple_of(2) && staying.is_subset(&voters) {
-            return Err(ChangeError::Refused(format!(
-                "that would leave {left} voters: choose the slots so that 1, 3, 5 or 7 voters remain, or start a \
-                 replacement node with --join first"
-            )));
-        }
-        Ok(())
     }
 
     /// Starts the removal of `slots` unless it is impossible, and waits until `deadline`. Returns what it
