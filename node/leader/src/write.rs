@@ -34,7 +34,8 @@ use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::limits::{HELD_ASKED_MAX, QUEUE_BYTES_MAX, SESSION_DESCRIPTION_BYTES_MAX};
 use quorumfs_proto::measure::Ending;
 use quorumfs_proto::{
-    Chunk, ChunkBody, ChunkId, ClientResponse, FsError, InodeNumber, Member, NodeId, Refusal, SessionId,
+    Chunk, ChunkBody, ChunkId, ClientResponse, Command, FsError, InodeNumber, Member, NodeId, Refusal,
+    SessionId,
 };
 use tracing::{debug, warn};
 
@@ -201,7 +202,7 @@ impl WritePath {
         // full range.
         let written = place.map(|place| (place.inode, place.offset..place.offset.saturating_add(1)));
         if !self
-            .gets_space(id.session, 0, || self.space.has_reserved(written.as_slice()))
+            .gets_space(id.session, None, || self.space.has_reserved(written.as_slice()))
             .await
         {
             return Err(PutError::NoSpace);
@@ -237,10 +238,6 @@ impl WritePath {
         let stored = stored_chunks(&mutation);
         let reserved_bytes = self.space.newly_reserved_bytes(command);
         let has_reserved = || {
-            if reserved_bytes > 0 {
-                // Another call has reserved part of the range meanwhile.
-                return self.space.newly_reserved_bytes(command) < reserved_bytes;
-            }
             let written = command.written_ranges();
             written.is_some_and(|written| self.space.has_reserved(&written))
         };
@@ -536,6 +533,7 @@ impl WritePath {
     ) -> Grant {
         let session = mutation.request.session;
         let command = &mutation.command;
+        let reservation = (reserved_bytes > 0).then_some(command);
         let is_in_the_way = async {
             let only_writes = command
                 .written_ranges()
@@ -561,22 +559,23 @@ impl WritePath {
         };
         tokio::select! {
             biased;
-            fits = self.gets_space(session, reserved_bytes, has_reserved) => {
+            fits = self.gets_space(session, reservation, has_reserved) => {
                 if fits { Grant::FreeSpace } else { Grant::Nothing }
             }
             true = is_in_the_way => Grant::MetadataReserve,
         }
     }
 
-    /// Returns `false` if a write of `session` that reserves `reserved_bytes` must fail with ENOSPC.
-    /// `has_reserved` tells whether an earlier reservation covers it. A node that no longer leads returns
+    /// Returns `false` if a write or `reservation` of `session` must fail with ENOSPC.
+    /// `has_reserved` tells whether an earlier reservation covers its data. A node that no longer leads returns
     /// `true`, and leaves the decision to its successor.
     async fn gets_space(
         &self,
         session: SessionId,
-        reserved_bytes: u64,
+        reservation: Option<&Command>,
         has_reserved: impl Fn() -> bool,
     ) -> bool {
+        let reserved_bytes = reservation.map_or(0, |command| self.space.newly_reserved_bytes(command));
         let free_bytes = || {
             self.space.judge(|view, claims| {
                 view.present
@@ -585,12 +584,10 @@ impl WritePath {
                     .saturating_sub(claims.reserved_bytes)
             })
         };
-        let fits = || {
-            if reserved_bytes == 0 {
-                self.has_space(session, &has_reserved)
-            } else {
-                reserved_bytes <= self.space.cluster_bytes().1 || has_reserved()
-            }
+        let fits = || match reservation {
+            None => self.has_space(session, &has_reserved),
+            // Another call may have reserved part of the range meanwhile.
+            Some(command) => self.space.newly_reserved_bytes(command) <= self.space.cluster_bytes().1,
         };
         if fits() {
             return true;

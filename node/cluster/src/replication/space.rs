@@ -376,26 +376,20 @@ impl SpaceMonitor {
             }
         };
         let before = self.own();
-        let available_bytes = space.space_bytes;
+        let measured = self.report();
+        let available_bytes = measured.available_bytes;
         let needed = |had_space| if had_space { FULL_BYTES } else { RESUME_BYTES };
-        let has_content_space = available_bytes >= needed(before.has_content_space);
-        let disks = self.context.content.list();
-        let home_bytes = self.context.content.home_free_bytes();
-        let added_available_bytes = available_bytes.saturating_sub(home_bytes);
         // Inline data must leave the log for the home store, however much space the other disks have.
-        let is_only_home_full =
-            added_available_bytes >= RESUME_BYTES && home_bytes < needed(before.has_log_space);
+        let is_only_home_full = measured.added_available_bytes >= RESUME_BYTES
+            && self.context.content.home_free_bytes() < needed(before.has_log_space);
         let now = NodeSpace {
             accepted_before,
             capacity_bytes: space.capacity_bytes,
-            available_bytes,
-            added_available_bytes,
-            stored_bytes: self.context.content.counts().1,
-            bytes_to_fetch: self.recovery.bytes_to_fetch(),
-            has_content_space,
+            has_content_space: available_bytes >= needed(before.has_content_space),
             has_log_space: self.context.consensus.has_room() && !is_only_home_full,
             has_metadata_reserve: self.context.consensus.has_metadata_reserve(),
-            has_lost_disk: omits_disk(space.capacity_bytes, &disks),
+            has_lost_disk: omits_disk(space.capacity_bytes, &self.context.content.list()),
+            ..measured
         };
         if before.has_space() && !now.has_space() {
             warn!(
