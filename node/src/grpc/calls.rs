@@ -13,7 +13,7 @@ use quorumfs_proto::call::SessionState;
 use quorumfs_proto::command::Signature;
 use quorumfs_proto::{
     ClientRequest, ClientResponse, FsError, InodeNumber, Operation, Refusal, SessionId, Timestamp, codec,
-    release,
+    level, release,
 };
 use quorumfs_runtime::tls::fingerprints_in;
 use quorumfs_wire as wire;
@@ -43,12 +43,11 @@ pub(super) async fn answer(
     }
     let node = &caller.node;
     let mut response = wire::CallResponse::default();
-    let level = || node.parts().map(|parts| parts.context.feature_level());
     let call = match codec::decode::<ClientRequest>(&request.call) {
         Ok(call) => call,
         Err(error) => {
             let reason = error.to_string();
-            response.level = level();
+            response.level = Some(served_level(node));
             response.reply = codec::encode(&ClientResponse::Refused(Refusal::Invalid { reason }));
             return response;
         }
@@ -106,7 +105,7 @@ pub(super) async fn answer(
     let took = began.elapsed();
     response.reply = codec::encode(reply);
     if matches!(reply, ClientResponse::Refused(Refusal::Invalid { .. })) {
-        response.level = level();
+        response.level = Some(served_level(node));
     }
     // Only the leader's time may be sent, and a node that refuses a call might not be the leader.
     if !matches!(reply, ClientResponse::Refused(_)) {
@@ -143,6 +142,13 @@ pub(super) async fn answer(
         }
     }
     response
+}
+
+/// Returns the feature level for clients. A node that has just started may have applied a lower one than
+/// [`level::OLDEST`], but serves nothing below it.
+fn served_level(node: &Node) -> u32 {
+    let applied = node.parts().map_or(0, |parts| parts.context.feature_level());
+    applied.max(level::OLDEST)
 }
 
 /// Whether `call` comes from a mount that is too old to be served. One that validates its files keeps the

@@ -73,7 +73,7 @@ async fn audit(State(node): State<Arc<Node>>) -> Result<Json<Option<AuditReport>
     tag = "healing",
     responses(
         (status = 202, description = "The audit has started; GET returns its result"),
-        (status = 503, description = "There is no leader, or not all members support audits"),
+        (status = 503, description = "There is no leader"),
     )
 )]
 async fn begin_audit(State(node): State<Arc<Node>>) -> Result<StatusCode, ApiError> {
