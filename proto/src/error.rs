@@ -80,7 +80,7 @@ pub enum FsError {
     /// EDEADLK: waiting for the lock would cause a deadlock.
     #[error("the lock would cause a deadlock")]
     Deadlock,
-    /// ENOLCK: the maximum number of locks has been reached, or the nodes do not support locks.
+    /// ENOLCK: the maximum number of locks has been reached.
     #[error("no locks available")]
     NoLocks,
     /// ENXIO: lseek(2) found no data or hole at or after the offset.

@@ -107,15 +107,8 @@ pub struct WriteTerms {
     pub defers_appends: bool,
     /// The settings of the cluster at the time of the grant.
     pub settings: ClusterSettings,
-    /// The feature level of the cluster, or 0 if its leader is too old to state it.
+    /// The feature level of the cluster.
     pub level: u32,
-}
-
-impl WriteTerms {
-    /// Whether the cluster accepts deferred extended attributes and inherited ACLs.
-    pub fn defers_acls(&self) -> bool {
-        self.level >= crate::level::TEAMS
-    }
 }
 
 /// A granted write lease.

@@ -9,7 +9,6 @@
 //! with the old leader.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -17,7 +16,7 @@ use futures::future::OptionFuture;
 use quorumfs_proto::codec;
 use quorumfs_proto::lease::{Recall, RecallScope, Tenure};
 use quorumfs_proto::{
-    ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, Reply, SessionId, Timestamp, limits,
+    ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, SessionId, Timestamp, level, limits,
 };
 use quorumfs_wire::calls::with_notices;
 use quorumfs_wire::{CallRequest, CallResponse, ClientStatistics, UnlinkedQuestion};
@@ -30,7 +29,6 @@ use crate::interface::{Covered, Report, WriteBackHolder};
 use crate::leader_link::{LeaderLink, LinkOutcome, Protocol};
 use crate::lease::BootTime;
 use crate::node_addresses::NodeAddresses;
-use crate::older_nodes;
 use crate::trust::Trust;
 
 /// Maximum number of concurrent queries of one client; further ones wait. This many are enough to saturate a
@@ -94,12 +92,6 @@ impl Protocol for Calls {
                 nodes.learn_view(view);
                 crate::remembered::update(nodes);
             });
-            cluster
-                .checks_allocations
-                .store(view.checks_allocations, Ordering::Relaxed);
-            cluster
-                .serves_prefetches
-                .store(view.serves_prefetches, Ordering::Relaxed);
         } else if let Some(update) = &response.groups {
             cluster.nodes(|nodes| nodes.learn_groups(update));
         } else if response.keep_alive_now {
@@ -146,8 +138,6 @@ impl Protocol for Calls {
     /// changes and returned the leases.
     fn ended(cluster: &Arc<Cluster>) {
         cluster.nodes(NodeAddresses::forbid_stand_ins);
-        cluster.checks_allocations.store(false, Ordering::Relaxed);
-        cluster.serves_prefetches.store(false, Ordering::Relaxed);
         cluster.clock().forget_round_trip();
         let lease = cluster.lease();
         let Some(holder) = lease.holder() else {
@@ -199,22 +189,15 @@ pub(crate) struct Decision {
     pub(crate) reply: Covered<ClientResponse>,
     /// How often the call was sent.
     pub(crate) sends: u32,
-    /// Whether the reply is [`Refusal::Invalid`] because the cluster is too old for the call.
-    pub(crate) is_unknown_call: bool,
     /// The query about unlinked inodes that may come with the reply to a keep-alive.
     pub(crate) unlinked: Option<UnlinkedQuestion>,
 }
 
 impl Decision {
-    fn new(call: &[u8], response: &mut CallResponse, lease: Option<u64>, sends: u32) -> Decision {
-        let value = decode(&response.reply);
-        let recalls_locks = response.lease.as_ref().is_some_and(|grant| grant.recalls_locks);
-        let lease =
-            lease.filter(|_| recalls_locks || !matches!(value, ClientResponse::Reply(Ok(Reply::Locks(_)))));
+    fn new(response: &mut CallResponse, lease: Option<u64>, sends: u32) -> Decision {
         Decision {
-            is_unknown_call: older_nodes::is_unknown_call(call, &value, response.level),
             reply: Covered {
-                value,
+                value: decode(&response.reply),
                 as_of: response.lease.as_ref().map_or(0, |grant| grant.as_of),
                 // The response to a resent call may reflect an earlier state.
                 lease: if sends == 1 { lease } else { None },
@@ -248,12 +231,12 @@ impl LeaderLink<Calls> {
     /// Returns `None` if the client is closing.
     pub(crate) async fn execute_leased(&self, call: Bytes) -> Option<Decision> {
         let request = CallRequest {
-            call: call.clone(),
+            call,
             ..CallRequest::default()
         };
         let (mut response, lease, sends) = self.call(request).await?;
         self.cluster().decisions.advance();
-        let decision = Decision::new(&call, &mut response, lease, sends);
+        let decision = Decision::new(&mut response, lease, sends);
         let reply = &decision.reply;
         if let ClientResponse::Reply(Ok(answer)) = &reply.value
             && !response.tickets.is_empty()
@@ -352,10 +335,9 @@ impl LeaderLink<Calls> {
         call: &ClientRequest,
         statistics: Option<ClientStatistics>,
     ) -> Option<Decision> {
-        let call = codec::encode(call);
         let trust = self.cluster().connector().trust();
         let request = CallRequest {
-            call: call.clone(),
+            call: codec::encode(call),
             statistics,
             trust: trust.map(Trust::report),
             answers_unlinked: true,
@@ -365,11 +347,19 @@ impl LeaderLink<Calls> {
         };
         let (mut response, lease, sends) = self.call(request).await?;
         self.cluster().decisions.advance();
-        let decision = Decision::new(&call, &mut response, lease, sends);
+        let decision = Decision::new(&mut response, lease, sends);
         if let Some(trust) = trust {
             trust.learn(response.authority);
         }
         Some(decision)
+    }
+
+    /// Whether the cluster's feature level is below [`level::OLDEST`], or its nodes are too old to state it.
+    /// The leader must have decided a call before, because only then does it know the level.
+    pub(crate) async fn is_cluster_too_old(&self) -> bool {
+        // The refusal of an empty call carries the level.
+        let answer = self.call(CallRequest::default()).await;
+        answer.is_some_and(|(response, ..)| response.level.is_none_or(|level| level < level::OLDEST))
     }
 
     /// Encodes `call` and sends it until the leader decides, like [`LeaderLink::execute_leased`].

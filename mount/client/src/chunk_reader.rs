@@ -16,8 +16,8 @@
 //!
 //! A batch tries the same sources as a single read. Each node is asked for the ranges that the nodes before
 //! it did not deliver. With placement groups, a node may hold few of the ranges, so the batch is split among
-//! their holders, which are asked concurrently. A batch never fails. Any range that it does not deliver, for
-//! example because a node is too old for batches, is read individually with [`ChunkReader::get`].
+//! their holders, which are asked concurrently. A batch never fails. Any range that it does not deliver is
+//! read individually with [`ChunkReader::get`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -493,16 +493,10 @@ impl ChunkReader {
                 .iter()
                 .map(|(part, _)| wire_part(*part, self.cluster.ticket(*part), accepts_places)),
         );
-        // An older node ignores `parts`. Requesting one valid byte as well keeps it from counting the request
-        // as failed.
-        let first_byte = quorumfs_wire::ChunkPart {
-            length: 1,
-            ..parts[0]
-        };
         GetChunkRequest {
             session: self.cluster.lease().session(),
             parts,
-            ..first_byte.into()
+            ..GetChunkRequest::default()
         }
     }
 }

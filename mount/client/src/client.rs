@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::calls::{QUERIES_MAX, describe_reply, invalid_call};
+use crate::calls::{Calls, QUERIES_MAX, describe_reply, invalid_call};
 use crate::chunk::FreshChunk;
 use crate::chunk_reader::ChunkReader;
 use crate::chunk_writer::ChunkWriter;
@@ -32,7 +32,6 @@ use crate::interface::{
 use crate::keep_alive::KeepAlive;
 use crate::leader_link::LeaderLink;
 use crate::mutation::Mutator;
-use crate::older_nodes;
 use crate::options::{ClientOptions, ConnectError, FENCED};
 use crate::renewal::renew_leases;
 use crate::reserve::has_reserve;
@@ -153,16 +152,9 @@ impl Client {
                 .first_that_demands_tls(cluster.addresses())
                 .await
         };
-        let refused = |reason: Option<String>| match cluster.denial() {
-            Some(FENCED) => ConnectError::Fenced,
-            Some(denial) => ConnectError::Denied(denial.to_owned()),
-            None => ConnectError::Refused {
-                reason: reason.unwrap_or_else(|| String::from("the client was closed")),
-            },
-        };
         let open = async {
             tokio::select! {
-                opened = Sessions::open(&calls, options.description) => opened.map_err(refused),
+                opened = open_first_session(&calls, options.description) => opened,
                 address = demands_tls => Err(ConnectError::NeedsTls(address)),
             }
         };
@@ -404,7 +396,6 @@ impl crate::interface::Cluster for Client {
                 .ok_or(FsError::Io)?;
             Ok(decision.reply.map(|reply| match reply {
                 ClientResponse::Reply(answer) => answer,
-                _ if decision.is_unknown_call => Err(older_nodes::unsupported()),
                 ClientResponse::Refused(Refusal::Invalid { reason }) => Err(invalid_call(&reason)),
                 reply => {
                     tracing::error!(reply = describe_reply(&reply), "unexpected reply to a query");
@@ -459,18 +450,8 @@ impl crate::interface::Cluster for Client {
         self.inner.cluster.space_progress.clone()
     }
 
-    fn checks_allocations(&self) -> bool {
-        self.inner
-            .cluster
-            .checks_allocations
-            .load(std::sync::atomic::Ordering::Relaxed)
-    }
-
     fn serves_prefetches(&self) -> bool {
-        self.inner
-            .cluster
-            .serves_prefetches
-            .load(std::sync::atomic::Ordering::Relaxed)
+        true
     }
 
     fn round_trip(&self) -> Duration {
@@ -590,6 +571,28 @@ impl crate::interface::Cluster for Client {
     fn set_unlinked_handler(&self, handler: UnlinkedHandler) {
         self.inner.keep_alive.set_unlinked_handler(handler);
     }
+}
+
+/// Opens the first session, unless the cluster is too old. Nothing else in a client checks a feature level.
+async fn open_first_session(
+    calls: &LeaderLink<Calls>,
+    description: String,
+) -> Result<Sessions, ConnectError> {
+    let opened = Sessions::open(calls, description).await;
+    if calls.is_cluster_too_old().await {
+        if let Ok(sessions) = opened {
+            let session = sessions.current().session;
+            calls.execute(&ClientRequest::CloseSession { session }).await;
+        }
+        return Err(ConnectError::TooOld);
+    }
+    opened.map_err(|reason| match calls.cluster().denial() {
+        Some(FENCED) => ConnectError::Fenced,
+        Some(denial) => ConnectError::Denied(denial.to_owned()),
+        None => ConnectError::Refused {
+            reason: reason.unwrap_or_else(|| String::from("the client was closed")),
+        },
+    })
 }
 
 /// Flattens the client's own error, such as a timeout, and the cluster's error into one result.

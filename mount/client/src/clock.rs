@@ -70,7 +70,7 @@ impl LeaderClock {
         self.state.lock().round_trip = None;
     }
 
-    /// Returns the time; before a leader has sent its time (older versions do not), that of this machine.
+    /// Returns the time; before a leader has sent its time, that of this machine.
     pub(crate) fn now(&self) -> Timestamp {
         let mut state = self.state.lock();
         let now = state.now(boot_time());

@@ -83,10 +83,6 @@ pub(crate) struct Cluster {
     pub(crate) space_progress: Activity,
     /// When the leader last decided a call.
     pub(crate) decisions: Activity,
-    /// Whether the leader has announced that it checks the space for allocations.
-    pub(crate) checks_allocations: AtomicBool,
-    /// Whether the leader has announced that it answers guesses.
-    pub(crate) serves_prefetches: AtomicBool,
     /// Whether the client runs in a node, which must serve again once the revocation of its key is undone.
     pub(crate) is_in_node: AtomicBool,
     /// With a mount token, this is set before the first leader is known.
@@ -523,9 +519,6 @@ impl Cluster {
         })?;
         let is_sound = answer.abstains || answer.leader.is_some();
         let grant = answer.grant.clone();
-        if self.connector.has_token() && grant.is_none() {
-            return Err(String::from("the node is too old for mount tokens; upgrade it"));
-        }
         let learned = self.state.lock().nodes.learn(address, answer)?;
         if let Some(grant) = grant {
             self.grant.get_or_init(|| Grant::learn(&grant));

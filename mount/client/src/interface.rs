@@ -83,7 +83,7 @@ pub trait LeaseHolder: Send + Sync + 'static {
         Box::pin(std::future::ready(()))
     }
 
-    /// Receives a report before its response is passed on. Older nodes send none.
+    /// Receives a report before its response is passed on.
     fn take_report(&self, _report: Report<'_>) {}
 
     /// Returns those of `files` whose removal by another mount could lose data or a lock. Until that removal
@@ -232,13 +232,7 @@ pub trait Cluster: Send + Sync + 'static {
         Activity::default()
     }
 
-    /// Whether the leader checks that an allocation fits on the disks, and waits for space that is being
-    /// freed.
-    fn checks_allocations(&self) -> bool {
-        false
-    }
-
-    /// Whether the leader answers [`Query::Prefetch`].
+    /// Whether [`Query::Prefetch`] is answered, which needs a real leader.
     fn serves_prefetches(&self) -> bool {
         false
     }

@@ -114,8 +114,8 @@ impl KeepAlive {
                     self.mutator.sessions.mark_lost(&epoch, "it expired");
                     return;
                 }
-                // Older nodes bind a session to its first certificate.
-                ClientResponse::Refused(Refusal::Invalid { reason }) if !decision.is_unknown_call => {
+                // The leader does not accept this client as the owner of the session.
+                ClientResponse::Refused(Refusal::Invalid { reason }) => {
                     self.mutator.sessions.mark_lost(&epoch, &reason);
                     return;
                 }

@@ -14,7 +14,7 @@ use nix::time::{ClockId, clock_gettime};
 use parking_lot::Mutex;
 use quorumfs_leases::holder::{SessionLease, WriteLeases};
 use quorumfs_proto::lease::{Allowance, Tenure, WriteLease, WriteTerms};
-use quorumfs_proto::settings::{ClusterSettings, Setting};
+use quorumfs_proto::settings::ClusterSettings;
 use quorumfs_proto::{InodeNumber, SessionId};
 use quorumfs_wire::{CallRequest, LeaseGrant};
 use tokio::sync::Notify;
@@ -171,8 +171,7 @@ impl Lease {
                     inodes: grant.allowance_inodes,
                 },
                 defers_appends: grant.defers_appends,
-                settings: ClusterSettings::from(grant.settings.clone())
-                    .with(Setting::DeferRewrites, grant.defers_rewrites.into()),
+                settings: ClusterSettings::from(grant.settings.clone()),
                 level: grant.level,
             };
             state

@@ -35,7 +35,6 @@
 //! - `renewal`: renews the leases. `lease`: how long this client may serve from its caches. `clock`: an
 //!   estimate of the leader's clock.
 //! - `grant`, `tickets`: the rights of a mount token, and the proofs with which it reads chunks.
-//! - `older_nodes`: recognizes the calls that the nodes are too old for.
 //! - `connector`: connections and backoff.
 //!
 //! This crate does not know FUSE, file buffers and caches, or the implementation of a node.
@@ -63,7 +62,6 @@ mod lease;
 mod machine;
 mod mutation;
 mod node_addresses;
-mod older_nodes;
 mod options;
 mod questions;
 mod reclaim;

@@ -31,7 +31,6 @@ use crate::connector::Backoff;
 use crate::interface::Covered;
 use crate::lanes::TakenLane;
 use crate::leader_link::LeaderLink;
-use crate::older_nodes;
 use crate::session::{Epoch, Sessions};
 
 /// The parts of the client that mutations use.
@@ -235,7 +234,6 @@ impl Mutator {
                         None => FsError::TimedOut,
                     }
                 }
-                (_, None) if decision.is_unknown_call => older_nodes::unsupported(),
                 (ClientResponse::Refused(Refusal::Invalid { reason }), None) => invalid_call(&reason),
                 (ClientResponse::Refused(Refusal::NeverDecided), given_up) => {
                     self.sessions.mark_lost(&epoch, "it has ended");

@@ -108,6 +108,9 @@ pub enum ConnectError {
     /// The identity in the client's description is fenced.
     #[error("{FENCED}")]
     Fenced,
+    /// The cluster's feature level is below [`quorumfs_proto::level::OLDEST`].
+    #[error("a node of the cluster runs a release before 0.5.0; upgrade all nodes first")]
+    TooOld,
     /// No leader was found in time.
     #[error("found no leader within {} s ({problems})", .waited.as_secs())]
     NoLeader {

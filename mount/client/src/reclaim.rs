@@ -29,7 +29,7 @@ pub(crate) async fn reclaim_locks(
     let send = |command: Command| async move {
         command.validate(to).is_ok() && mutator.mutate_first(next, command).await
     };
-    // Usually nobody has touched any of the files. Older nodes understand this command too.
+    // Usually nobody has touched any of the files.
     let inodes = wanted.clone();
     let reclaimed = if send(Command::single(Operation::ReclaimLocks { from, inodes })).await {
         wanted.clone()

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorumfs_proto::{ClientRequest, ClientResponse, FsError, Refusal, SessionId, SessionSecret, codec};
+use quorumfs_proto::{ClientRequest, ClientResponse, FsError, Refusal, SessionId, SessionSecret};
 use tokio::sync::{SetOnce, watch};
 
 use crate::calls::{Calls, describe_reply};
@@ -128,16 +128,7 @@ async fn open_new(
             description: description.to_string(),
             secret,
         };
-        let decision = calls.execute_leased(codec::encode(&call)).await.ok_or(None)?;
-        let mut reply = decision.reply.value;
-        if decision.is_unknown_call {
-            let call = ClientRequest::OpenSession {
-                session,
-                description: description.to_string(),
-            };
-            reply = calls.execute(&call).await.ok_or(None)?;
-        }
-        return match reply {
+        return match calls.execute(&call).await.ok_or(None)? {
             ClientResponse::Session(_) => {
                 calls.cluster().set_session(session, secret);
                 Ok(Arc::new(Epoch {

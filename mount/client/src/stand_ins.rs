@@ -7,9 +7,9 @@
 //! A node's own client prefers that node, also in a smaller cluster. Otherwise the node's link would carry
 //! each uploaded byte twice: from the HTTP client, and again as a replica.
 //!
-//! The leader still admits each chunk and queries the holders itself. Small chunks, retries and puts of older
-//! mounts go through the leader, as do all puts while space is short or the voters are changing. So does a
-//! chunk whose first holder is slow, or would need lagging nodes to reach a quorum.
+//! The leader still admits each chunk and queries the holders itself. Small chunks and retries go through the
+//! leader, as do all puts while space is short or the voters are changing. So does a chunk whose first holder
+//! is slow, or would need lagging nodes to reach a quorum.
 
 use std::collections::HashMap;
 use std::sync::Arc;

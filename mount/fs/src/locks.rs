@@ -212,7 +212,7 @@ impl<C: Cluster> FileLocks<C> {
             if state.manager == LockManager::Mount || self.mount.leases.is_private(inode) {
                 return Ok(state.held().first_conflict(&lock));
             }
-            let known = self.metadata.ask(Query::locks(inode)).await.map_err(for_locks)?;
+            let known = self.metadata.ask(Query::locks(inode)).await?;
             drop(state);
             if known.decider.is_none() {
                 return Ok(known.held.first_conflict(&lock));
@@ -309,7 +309,7 @@ impl<C: Cluster> FileLocks<C> {
                     state.manager = LockManager::Unknown;
                     self.withdraw(file, lock);
                 }
-                return Err(for_locks(error));
+                return Err(error);
             }
         };
         Ok((lock, progress))
@@ -650,14 +650,6 @@ impl<C: Cluster> FileLocks<C> {
                 Err(FsError::Io)
             }
         }
-    }
-}
-
-/// Older nodes do not support locks, and applications expect ENOLCK from such a server.
-fn for_locks(error: FsError) -> FsError {
-    match error {
-        FsError::NotSupported => FsError::NoLocks,
-        other => other,
     }
 }
 

@@ -81,7 +81,7 @@ use crate::{Cluster, Durability, OpenInode};
 /// about 30 round trips.
 const NUMBERS_MIN: usize = 512;
 
-/// The pause after a failed reservation. Older nodes do not support reservations.
+/// The pause after a failed reservation.
 const REFUSED_PAUSE: Duration = Duration::from_secs(10);
 
 /// Maximum number of chunks in one command of several files.
@@ -622,14 +622,7 @@ impl<C: Cluster> WriteBack<C> {
         then: &[Operation],
         began: &Arc<Period>,
     ) -> Result<Option<Outcome>, FsError> {
-        let knows_acls = || {
-            self.mount
-                .cluster
-                .write_terms()
-                .is_some_and(|terms| terms.defers_acls())
-        };
-        let may_follow = |next: &Operation| next.completes_piggyback() && knows_acls();
-        if !operation.may_be_piggybacked() || !then.iter().all(may_follow) {
+        if !operation.may_be_piggybacked() || !then.iter().all(Operation::completes_piggyback) {
             return Ok(None);
         }
         let last = {

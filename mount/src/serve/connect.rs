@@ -243,7 +243,7 @@ async fn choose_durability(client: &Client, request: &MountRequest) -> Durabilit
             ", dirsync: every change of a directory is durable on return",
         ),
         (Synchronous::Nothing, Some(chosen)) => (chosen, ""),
-        // Older nodes do not have this setting. If the query fails, use the safer mode.
+        // If the query fails, use the safer mode.
         (Synchronous::Nothing, None) => (
             client.ask(Query::durability()).await.unwrap_or(Durability::Close),
             "",

@@ -176,7 +176,6 @@ async fn exactly_the_range_is_read() {
         let read = client.get_chunk(chunk.id(), offset, length).await.unwrap();
         assert_eq!(read, chunk.payload()[offset as usize..(offset + length) as usize]);
     }
-    // Like an older node, the fake one ignores the parts of a request.
     let parts = [5, 9000].map(|offset| quorumfs_client::ChunkPart {
         chunk: chunk.id(),
         offset,

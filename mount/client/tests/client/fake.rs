@@ -237,6 +237,44 @@ impl World {
         }
     }
 
+    /// Returns the response of `node` to `get`, or `None` if it swallows the request.
+    fn get(&mut self, node: usize, get: &wire::GetChunkRequest) -> Option<wire::GetChunkResponse> {
+        let mut response = wire::GetChunkResponse {
+            call_id: get.call_id,
+            status: ChunkStatus::NotFound.into(),
+            ..Default::default()
+        };
+        if !get.parts.is_empty() {
+            response.set_status(ChunkStatus::Ok);
+            for part in &get.parts {
+                response.parts.push(self.get(node, &(*part).into())?);
+            }
+            return Some(response);
+        }
+        let id: ChunkId = get.chunk.unwrap().into();
+        self.gets.push((node, id));
+        if let Some(payload) = self.chunks.get(&id) {
+            let begin = get.offset / 4096 * 4096;
+            let end = (get.offset + get.length).next_multiple_of(4096);
+            let end = (end as usize).min(payload.len());
+            response.set_status(ChunkStatus::Ok);
+            response.offset = begin;
+            response.payload = payload.slice(begin as usize..end);
+            response.block_crcs = block_crcs(&response.payload);
+        }
+        match (self.on_get)(node, id) {
+            GetAct::Normal => {}
+            GetAct::Status(status) => response.set_status(status),
+            GetAct::Corruption => {
+                let mut payload = response.payload.to_vec();
+                payload[0] ^= 1;
+                response.payload = payload.into();
+            }
+            GetAct::Swallow => return None,
+        }
+        Some(response)
+    }
+
     fn member(&self, node: usize) -> Member {
         Member {
             id: NodeId {
@@ -265,7 +303,7 @@ impl Fake {
             beliefs: vec![Some(0); nodes],
             addresses: Vec::new(),
             clock_ns: 0,
-            level: None,
+            level: Some(quorumfs_proto::level::NEWEST),
             returned: Vec::new(),
             sessions: HashSet::new(),
             ended: HashSet::new(),
@@ -370,9 +408,12 @@ impl FileSystem for FakeNode {
         world.lock().back = Some(answers.downgrade());
         tokio::spawn(async move {
             while let Ok(Some(envelope)) = calls.message().await {
-                let call: ClientRequest = codec::decode(&envelope.call).unwrap();
                 world.lock().hellos.extend(envelope.hello);
-                let (reply, delay) = {
+                let (reply, delay) = if envelope.call.is_empty() {
+                    let reason = String::from("empty");
+                    (Refusal::Invalid { reason }.into(), None)
+                } else {
+                    let call: ClientRequest = codec::decode(&envelope.call).unwrap();
                     let mut world = world.lock();
                     if world.leader != Some(index) {
                         let leader = world.beliefs[index].map(|leader| world.addresses[leader].clone());
@@ -505,38 +546,9 @@ impl FileSystem for FakeNode {
         let index = self.index;
         tokio::spawn(async move {
             while let Ok(Some(get)) = gets.message().await {
-                let id: ChunkId = get.chunk.unwrap().into();
-                let mut response = wire::GetChunkResponse {
-                    call_id: get.call_id,
-                    status: ChunkStatus::NotFound.into(),
-                    ..Default::default()
+                let Some(response) = world.lock().get(index, &get) else {
+                    continue;
                 };
-                {
-                    let mut world = world.lock();
-                    world.gets.push((index, id));
-                    if let Some(payload) = world.chunks.get(&id) {
-                        let begin = get.offset / 4096 * 4096;
-                        let end = (get.offset + get.length).next_multiple_of(4096);
-                        let end = (end as usize).min(payload.len());
-                        response.set_status(ChunkStatus::Ok);
-                        response.offset = begin;
-                        response.payload = payload.slice(begin as usize..end);
-                        response.block_crcs = block_crcs(&response.payload);
-                    }
-                    let mut on_get = std::mem::replace(&mut world.on_get, Box::new(|_, _| GetAct::Normal));
-                    let act = on_get(index, id);
-                    world.on_get = on_get;
-                    match act {
-                        GetAct::Normal => {}
-                        GetAct::Status(status) => response.set_status(status),
-                        GetAct::Corruption => {
-                            let mut payload = response.payload.to_vec();
-                            payload[0] ^= 1;
-                            response.payload = payload.into();
-                        }
-                        GetAct::Swallow => continue,
-                    }
-                }
                 let _ = answers.send(Ok(response)).await;
             }
         });

@@ -9,7 +9,6 @@ mod content;
 mod ended;
 mod fake;
 mod lanes;
-mod older_nodes;
 mod proxy;
 mod sessions;
 mod waiting;

@@ -3,15 +3,55 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorumfs_proto::{ClientRequest, ClientResponse, Command, InodeNumber, Operation, Refusal};
+use quorumfs_proto::{ClientRequest, ClientResponse, Command, InodeNumber, Operation, Refusal, level};
 use quorumfs_wire::{CallResponse, SessionHello, UnlinkedQuestion};
 
 use crate::calls::{connect, created, make};
 use crate::fake::{Act, Fake};
 use crate::waiting::Stopwatch;
-use quorumfs_client::Cluster as _;
+use quorumfs_client::{Client, ClientOptions, Cluster as _, ConnectError};
 
 const MS: Duration = Duration::from_millis(1);
+
+async fn try_to_connect(fake: &Fake) -> Result<Client, ConnectError> {
+    let options = ClientOptions {
+        addresses: fake.addresses(),
+        ..ClientOptions::default()
+    };
+    Client::connect(options).await
+}
+
+#[tokio::test(crate = "quorumfs_machines")]
+async fn old_cluster_is_refused_until_its_upgrade() {
+    let fake = Fake::start(1).await;
+    for level in [None, Some(level::OLDEST - 1)] {
+        fake.world.lock().level = level;
+        assert_eq!(try_to_connect(&fake).await.unwrap_err(), ConnectError::TooOld);
+        assert!(fake.world.lock().sessions.is_empty(), "{level:?}");
+    }
+    fake.world.lock().level = Some(level::OLDEST);
+    try_to_connect(&fake).await.unwrap();
+}
+
+#[tokio::test(crate = "quorumfs_machines")]
+async fn refusal_of_old_cluster_is_explained_by_its_age() {
+    let fake = Fake::start(1).await;
+    let reason = "cannot decode the call";
+    fake.on_call(move |_, _| {
+        Act::ScriptedReply(
+            Refusal::Invalid {
+                reason: reason.into(),
+            }
+            .into(),
+        )
+    });
+    let refused = ConnectError::Refused {
+        reason: reason.into(),
+    };
+    assert_eq!(try_to_connect(&fake).await.unwrap_err(), refused);
+    fake.world.lock().level = None;
+    assert_eq!(try_to_connect(&fake).await.unwrap_err(), ConnectError::TooOld);
+}
 
 #[tokio::test(crate = "quorumfs_machines")]
 async fn nudged_client_replies_immediately() {

@@ -342,9 +342,6 @@ impl<C: Cluster> Filesystem<C> {
         if !how.clears && !how.extends && self.defer_announcement(open_inode, range, privileges).await? {
             return Ok(());
         }
-        if !how.clears && !self.cluster().checks_allocations() {
-            self.require_space(open_inode, range.length).await?;
-        }
         let mut offset = range.offset;
         while offset < end {
             let allocate = Operation::Allocate {
@@ -464,18 +461,6 @@ impl<C: Cluster> Filesystem<C> {
                 );
                 Err(FsError::Io)
             }
-        }
-    }
-
-    /// Checks that the disks have space for `bytes`, less the bytes that the file already occupies. Ignores
-    /// quotas.
-    async fn require_space(&self, open_inode: &OpenInode<C>, bytes: u64) -> Result<(), FsError> {
-        let attributes = open_inode.attributes();
-        let written = attributes.map_or(0, |attributes| attributes.allocated_bytes);
-        if bytes.saturating_sub(written) <= self.metadata.ask(Query::space()).await?.available_bytes {
-            Ok(())
-        } else {
-            Err(FsError::NoSpace)
         }
     }
 

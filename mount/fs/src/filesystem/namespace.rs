@@ -90,12 +90,8 @@ impl<C: Cluster> Filesystem<C> {
         let mut attributes = self.attributes(inode, None).await?;
         // A deferred removal of a directory has a write lease on it, which the first query has recalled.
         if attributes.kind != FileKind::Directory && !inode.is_past() {
-            attributes = match self.metadata.ask(Query::identify(inode)).await {
-                Ok(current) => self.pages.present(current).await,
-                // The nodes run an older version.
-                Err(FsError::NotSupported) => attributes,
-                Err(error) => return Err(error),
-            };
+            let current = self.metadata.ask(Query::identify(inode)).await?;
+            attributes = self.pages.present(current).await;
         }
         if attributes.links == 0 && self.mount.open.find(inode).is_none() {
             return Err(FsError::Stale);
@@ -374,9 +370,6 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Creates an unnamed directory that will later be linked into `parent`.
-    ///
-    /// # Errors
-    /// [`FsError::NotSupported`] while some nodes run an older version.
     pub async fn create_detached(
         self: &Arc<Self>,
         parent: InodeNumber,

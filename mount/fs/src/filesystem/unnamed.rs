@@ -15,8 +15,8 @@ use quorumfs_proto::command::{AttributeChanges, IfExists, NewInode, NewKind, Set
 use quorumfs_proto::object::ObjectChange;
 use quorumfs_proto::rules::xattrs::inherit;
 use quorumfs_proto::{
-    Acl, Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Sha256,
-    Timestamp, XattrName,
+    Acl, Attributes, Command, FsError, InodeNumber, Name, Operation, OperationResult, Sha256, Timestamp,
+    XattrName,
 };
 
 use super::Filesystem;
@@ -162,29 +162,12 @@ impl<C: Cluster> Filesystem<C> {
         let _pending = self.mount.unlinked.begin_call();
         let create = Operation::CreateDetached {
             parent: Target::Inode(parent),
-            inode: inode.clone(),
+            inode,
         };
-        let outcome = match self
+        let outcome = self
             .metadata
             .mutate_with(create, &acls, Deferral::IfAllowed)
-            .await
-        {
-            // Before feature level 15, an unnamed file inherits nothing in the cluster, so its group is
-            // chosen here.
-            Err(FsError::InvalidArgument | FsError::NotSupported) => {
-                let directory = self.metadata.attributes(parent).await?;
-                if directory.kind != FileKind::Directory {
-                    return Err(FsError::NotDirectory);
-                }
-                if u32::from(directory.mode) & libc::S_ISGID != 0 {
-                    inode.gid = directory.gid;
-                }
-                self.metadata
-                    .mutate_with(Operation::CreateUnlinked { inode }, &acls, Deferral::IfAllowed)
-                    .await?
-            }
-            outcome => outcome?,
-        };
+            .await?;
         let attributes = entry_of(&outcome)?;
         let opened = self.open_created(&attributes, flags);
         Ok((attributes, opened))
@@ -204,11 +187,7 @@ impl<C: Cluster> Filesystem<C> {
             parent: Target::Inode(directory),
             inode: new_inode(NewKind::File, new),
         };
-        match self.open_unnamed(create, &[]).await {
-            // The cluster is below feature level 15.
-            Err(FsError::InvalidArgument | FsError::NotSupported) => self.create_unnamed(new, &[]).await,
-            created => created,
-        }
+        self.open_unnamed(create, &[]).await
     }
 
     async fn open_unnamed(&self, create: Operation, then: &[Operation]) -> Result<Handle, FsError> {

@@ -40,7 +40,7 @@ impl<C: Cluster> Metadata<C> {
                 .filter(|_| queue.only_adds())
                 .map(|inode| (inode, queue.decided()))
         };
-        // A leader that runs an older version does not support the query of quotas.
+        // The query of quotas fails for an inode that is gone, but the disks still have space to report.
         let Some(basis) = basis else {
             let (space, quotas) = futures::join!(self.ask(Query::space()), self.ask(Query::quotas(inode)));
             return Ok(FreeSpace::of(space?, &quotas.unwrap_or_default()));

@@ -43,8 +43,6 @@ impl<C: Cluster> Snapshots<C> {
             .attributes(parent.in_snapshot(SnapshotId::LIST))
             .await
         {
-            // Some nodes run an older version.
-            Err(FsError::Stale) => Err(FsError::NotFound),
             Ok(list) if list.links == EMPTY_LIST_LINKS && !self.manages_snapshots_in(list.inode) => {
                 Err(FsError::NotFound)
             }
@@ -162,8 +160,7 @@ impl<C: Cluster> Snapshots<C> {
         Ok(self.change(Operation::Snapshot(action)).await?.0)
     }
 
-    /// Like [`Snapshots::change_snapshots`], with the rights of an administrator. All nodes must support
-    /// `level::SPACE`.
+    /// Like [`Snapshots::change_snapshots`], with the rights of an administrator.
     pub async fn administer(&self, action: SnapshotAction) -> Result<Option<Snapshot>, FsError> {
         Ok(self.administer_reporting(action).await?.0)
     }

@@ -55,7 +55,7 @@ impl AccessTimes {
             let accessed = Operation::Accessed {
                 files: files.to_vec(),
             };
-            // Failures are ignored: nothing depends on atime, and older nodes reject the operation.
+            // Failures are ignored, because nothing depends on atime.
             let _ = cluster.mutate(Command::single(accessed), &[]).await;
         }
     }

@@ -389,11 +389,6 @@ impl<File> WriteBackQueue<File> {
     pub(crate) fn operations_of(&self, change: &Change) -> [Operation; 2] {
         let mut operations = change.operations.clone();
         let version_of = |inode: InodeNumber| self.versions.get(&inode).copied();
-        if let Operation::DeferredRemovalV1 { seen, .. } = &mut operations[0] {
-            for seen in seen {
-                seen.content_version = version_of(seen.inode).unwrap_or(seen.content_version);
-            }
-        }
         if let Operation::DeferredRemoval { seen, .. } = &mut operations[0] {
             for seen in seen {
                 seen.content_version = version_of(seen.inode).or(seen.content_version);

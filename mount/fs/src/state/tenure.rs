@@ -79,7 +79,7 @@ pub(crate) struct Heartbeat {
 
 #[derive(Debug, Default)]
 struct State {
-    /// `None` for the gateway, and while the nodes run an older version.
+    /// `None` for the gateway, and until the leader's first report.
     current: Option<Tenure>,
     needs_validation: bool,
     period: Arc<Period>,

@@ -182,13 +182,12 @@ pub(crate) struct Entries {
 /// Sends file data to the cluster, for both the write-back queue and direct commits.
 impl<C: Cluster> Mount<C> {
     /// Whether data that a caller waits for is split into inline chunks. A file that is written only once
-    /// stays in one chunk, which is cheaper to read. Nodes that name no tenure may be too old for such
-    /// commands. On nearly full disks, small chunks waste too much: they lengthen the log, and their space
-    /// returns only when their segment is rewritten.
+    /// stays in one chunk, which is cheaper to read. On nearly full disks, small chunks waste too much: they
+    /// lengthen the log, and their space returns only when their segment is rewritten.
     pub(crate) fn prefers_inline(&self, open_inode: &OpenInode<C>) -> bool {
         let is_rewritten = open_inode.committed_size() > 0;
         is_rewritten
-            && self.tenures.current().is_some()
+            && self.leases.takes_leases
             && self.space.everywhere() != Some(crate::state::space::Space::TightDisks)
     }
 

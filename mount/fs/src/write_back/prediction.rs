@@ -5,7 +5,7 @@
 //! never predicted.
 
 use bytes::Bytes;
-use quorumfs_proto::command::{NewInode, NewKind, RenameMode, SeenState, Target};
+use quorumfs_proto::command::{NewInode, NewKind, RenameMode, Target};
 use quorumfs_proto::conflict::Seen;
 use quorumfs_proto::extras::{Extras, XATTRS_MAX};
 use quorumfs_proto::lease::WriteTerms;
@@ -16,7 +16,7 @@ use quorumfs_proto::rules::xattrs::{Access, AclDigest, acl, apply_inheritance, i
 use quorumfs_proto::rules::{Accounting, Entry, Rows};
 use quorumfs_proto::{
     AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome,
-    Timestamp, XattrName, level,
+    Timestamp, XattrName,
 };
 
 use crate::caches::known_names::NameState;
@@ -115,19 +115,26 @@ pub(super) fn predict(
     let states = Vec::from_iter(seen.iter().map(|before| prediction.state_of(before)));
     let files = seen.iter().filter(|seen| seen.kind != FileKind::Directory);
     let at = prediction.known.now;
+    // The marker tells the cluster what the prediction assumed, which must still hold if the operation
+    // arrives after an eviction.
+    let marker = match (default_acl, seen_access) {
+        (Some(default_acl), _) => Operation::DeferredCreation {
+            at,
+            inode,
+            default_acl,
+        },
+        (_, Some(seen)) => Operation::DeferredAccess { at, inode, seen },
+        _ if states.is_empty() => Operation::Deferred { at, inode, other },
+        _ => Operation::DeferredRemoval {
+            at,
+            inode,
+            other,
+            tenure: prediction.known.terms.tenure,
+            seen: states,
+        },
+    };
     let mut change = Change {
-        operations: [
-            match (default_acl, seen_access) {
-                (Some(default_acl), _) => Operation::DeferredCreation {
-                    at,
-                    inode,
-                    default_acl,
-                },
-                (_, Some(seen)) => Operation::DeferredAccess { at, inode, seen },
-                _ => prediction.statement(operation, inode, other, &seen, states),
-            },
-            operation.clone(),
-        ],
+        operations: [marker, operation.clone()],
         inodes: Vec::new(),
         names: Vec::new(),
         predicted: Vec::new(),
@@ -179,10 +186,6 @@ pub(super) fn predict(
 }
 
 impl Prediction<'_> {
-    fn knows_acls(&self) -> bool {
-        self.known.terms.defers_acls()
-    }
-
     /// Returns the current permissions of the inode whose permissions `operation` sets, if the cluster can
     /// compare them.
     fn access_changed_by(&mut self, operation: &Operation) -> Result<Option<Access>, Unknown> {
@@ -201,7 +204,7 @@ impl Prediction<'_> {
         };
         let inode = self.number(*target)?;
         // A pending direct change by this mount could invalidate the expected values.
-        if self.knows_acls() && !self.known.changing.announced.contains(&inode) {
+        if !self.known.changing.announced.contains(&inode) {
             Access::of(self, inode).map(Some)
         } else if matches!(operation, Operation::SetAttributes { .. }) {
             Ok(None)
@@ -224,7 +227,7 @@ impl Prediction<'_> {
                     parent, inode: new, ..
                 },
                 OperationResult::Entry { inode, created: true },
-            ) if self.knows_acls() => {
+            ) => {
                 let parent = self.number(*parent)?;
                 if inheritance(self, parent, new, Target::Created(0))? != then {
                     return Err(Unknown);
@@ -239,7 +242,7 @@ impl Prediction<'_> {
 
     /// Returns the current extras of `inode`.
     fn extras(&mut self, inode: InodeNumber) -> Result<Extras, Unknown> {
-        if !self.knows_acls() || self.known.changing.announced.contains(&inode) {
+        if self.known.changing.announced.contains(&inode) {
             return Err(Unknown);
         }
         let Loaded { before, extras, .. } = self.load(inode)?;
@@ -290,64 +293,6 @@ impl Prediction<'_> {
             ctime: seen.ctime.max(Some(self.known.now)),
             ..seen
         }
-    }
-
-    /// Returns the marker that tells the cluster what the prediction assumed. `inode` and `other` come from
-    /// the predicted result. `seen` is the prior state of the inodes that must be unchanged if the operation
-    /// arrives after an eviction.
-    fn statement(
-        &self,
-        operation: &Operation,
-        inode: InodeNumber,
-        other: Option<InodeNumber>,
-        seen: &[Attributes],
-        states: Vec<Seen>,
-    ) -> Operation {
-        let at = self.known.now;
-        if !seen.is_empty() {
-            let state = |seen: &Attributes| SeenState {
-                inode: seen.inode,
-                content_version: seen.content_version,
-                links: seen.links,
-            };
-            let tenure = self.known.terms.tenure;
-            if self.known.terms.level < level::CONFLICTS {
-                return Operation::DeferredRemovalV1 {
-                    at,
-                    inode,
-                    other,
-                    tenure,
-                    seen: seen.iter().map(state).collect(),
-                };
-            }
-            return Operation::DeferredRemoval {
-                at,
-                inode,
-                other,
-                tenure,
-                seen: states,
-            };
-        }
-        if let Operation::SetAttributes { changes, .. } = operation
-            && (changes.mode.is_some() || changes.uid.or(changes.gid).is_some())
-            // A pending direct change by this mount could invalidate the expected values.
-            && !self.known.changing.announced.contains(&inode)
-            && let [
-                Loaded {
-                    before: Some(Attributes { mode, uid, gid, .. }),
-                    ..
-                },
-            ] = self.inodes[..]
-        {
-            return Operation::DeferredPermissions {
-                at,
-                inode,
-                mode,
-                uid,
-                gid,
-            };
-        }
-        Operation::Deferred { at, inode, other }
     }
 
     /// Whether the change of an inode can be deferred. An inode that this mount does not own may still lose
@@ -404,9 +349,8 @@ impl Rows for Prediction<'_> {
         self.known.now
     }
 
-    /// Every cluster that grants write leases has ACLs, and nothing else depends on the level.
     fn level(&self) -> u32 {
-        self.known.terms.level.max(level::WRITE_LEASES)
+        self.known.terms.level
     }
 
     fn number(&self, target: Target) -> Result<InodeNumber, Unknown> {
@@ -481,7 +425,7 @@ impl Rows for Prediction<'_> {
             Accounting::NewName(name) if !name.is_of_snapshots() => Ok(()),
             Accounting::CountsIn { inode, .. } if !self.found.contains(&inode) => self.require_own(inode),
             Accounting::LastName(..) | Accounting::CountsIn { .. } => Ok(()),
-            Accounting::Resized(inode, size) if self.known.terms.level >= level::SHARES => {
+            Accounting::Resized(inode, size) => {
                 let file = self.change(inode)?;
                 if size <= file.size || size > FILE_BYTES_MAX || file.has_capability {
                     return Err(Unknown);

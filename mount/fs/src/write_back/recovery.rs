@@ -471,8 +471,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
         self.send(Command::single(operation)).await
     }
 
-    /// Sends a command without chunks. It asks for an overdraft only if it needs one, because older nodes
-    /// know none.
+    /// Sends a command without chunks. It asks for an overdraft only if it needs one.
     async fn send(&self, command: Command) -> Result<Outcome, FsError> {
         match self.mount.leases.send_command(command.clone(), &[], 0).await {
             Err(FsError::QuotaExceeded) => self.overdraw(command, &[]).await,
@@ -483,10 +482,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
     /// Sends a command again that a quota has refused.
     async fn overdraw(&self, mut command: Command, stored: &[C::Chunk]) -> Result<Outcome, FsError> {
         command.operations.push(Operation::Require(Condition::Recovering));
-        match self.mount.leases.send_command(command, stored, 0).await {
-            Err(FsError::NotSupported) => Err(FsError::QuotaExceeded),
-            sent => sent,
-        }
+        self.mount.leases.send_command(command, stored, 0).await
     }
 
     /// Records that `name` in `parent` refers to `found`.

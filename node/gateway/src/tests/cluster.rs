@@ -261,6 +261,18 @@ impl State {
 
     async fn get(&self, request: GetChunkRequest) -> GetChunkResponse {
         self.gets.acquire().await.unwrap().forget();
+        if request.parts.is_empty() {
+            return self.read(&request);
+        }
+        GetChunkResponse {
+            call_id: request.call_id,
+            status: ChunkStatus::Ok.into(),
+            parts: Vec::from_iter(request.parts.iter().map(|part| self.read(&(*part).into()))),
+            ..GetChunkResponse::default()
+        }
+    }
+
+    fn read(&self, request: &GetChunkRequest) -> GetChunkResponse {
         let id: ChunkId = request.chunk.unwrap().into();
         let mut response = GetChunkResponse {
             call_id: request.call_id,
@@ -299,9 +311,16 @@ impl FileSystem for Service {
         let state = Arc::clone(&self.0);
         let answers = requests.into_inner().map(move |request| {
             let CallRequest { call_id, call, .. } = request?;
-            let reply = state.call(codec::decode(&call).unwrap());
+            let reply = match codec::decode(&call) {
+                Ok(call) => state.call(call),
+                Err(error) => Refusal::Invalid {
+                    reason: error.to_string(),
+                }
+                .into(),
+            };
             Ok(CallResponse {
                 call_id,
+                level: Some(quorumfs_proto::level::NEWEST),
                 reply: codec::encode(&reply),
                 ..CallResponse::default()
             })
