@@ -1132,10 +1132,7 @@ impl<C: Cluster> FuseAdapter<C> {
     fn effective_flags(&self, request: &Request, flags: i32) -> OpenFlags {
         let mut flags = OpenFlags::from(flags);
         if flags.write || flags.direct {
-            flags.submitter = self.caller(request).process();
-        }
-        if flags.write {
-            flags.process = flags.submitter;
+            flags.process = self.caller(request).process();
         }
         if flags.access_time != AccessTime::Never {
             flags.access_time = *self.access_time.lock();

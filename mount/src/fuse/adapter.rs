@@ -366,10 +366,7 @@ impl<C: Cluster> FuseAdapter<C> {
         if flags.0 & (libc::O_DIRECT | libc::O_APPEND) == 0 {
             (InterruptedBy::FatalSignals, 0)
         } else {
-            (
-                InterruptedBy::FatalSignalsOrExit,
-                self.filesystem.submitter(handle),
-            )
+            (InterruptedBy::FatalSignalsOrExit, self.filesystem.opener(handle))
         }
     }
 

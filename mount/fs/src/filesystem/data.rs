@@ -121,9 +121,9 @@ impl<C: Cluster> Filesystem<C> {
         }
     }
 
-    /// Returns [`OpenFlags::submitter`] of `handle`.
-    pub fn submitter(&self, handle: Handle) -> u32 {
-        self.mount.open.get(handle).map_or(0, |file| file.flags.submitter)
+    /// Returns [`OpenFlags::process`] of `handle`.
+    pub fn opener(&self, handle: Handle) -> u32 {
+        self.mount.open.get(handle).map_or(0, |file| file.flags.process)
     }
 
     /// Returns the last size of the handle's file that the kernel was told.

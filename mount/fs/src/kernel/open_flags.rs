@@ -17,12 +17,9 @@ pub struct OpenFlags {
     pub sync: bool,
     /// The reads that update atime.
     pub access_time: AccessTime,
-    /// The process that opens the file for writing. All unknown processes have the number 0, and count as
-    /// one.
+    /// The process that opens the file for writing or with O_DIRECT; its asynchronous requests may outlive
+    /// their threads. All other and unknown processes have the number 0, and count as one.
     pub process: u32,
-    /// The process that opens the file for writing or with O_DIRECT, or 0. Its asynchronous requests may
-    /// outlive their threads.
-    pub submitter: u32,
 }
 
 /// The reads that update atime; see mount(8).
@@ -61,7 +58,6 @@ impl From<i32> for OpenFlags {
                 _ => AccessTime::Never,
             },
             process: 0,
-            submitter: 0,
         }
     }
 }
