@@ -60,10 +60,7 @@ impl Permissions {
     /// Waits for the cluster, and fails with [`FsError::Stale`] if the root has other permissions.
     pub(super) async fn confirm<C: Cluster>(self, fs: Arc<Filesystem<C>>) -> Result<(), FsError> {
         let attributes = fs.attributes(fs.root(), None).await?;
-        let acl = match fs.get_xattr(fs.root(), AclKind::Access.name().as_bytes()).await {
-            Err(FsError::NoAttribute) => None,
-            acl => Some(acl?),
-        };
+        let acl = xattr_of_root(&fs, &AclKind::Access.name()).await?;
         (Permissions::new(&attributes, acl) == self)
             .then_some(())
             .ok_or(FsError::Stale)
@@ -180,12 +177,7 @@ impl KnownRoot {
         thread: u32,
         name: XattrName,
     ) -> Result<Bytes, FsError> {
-        let query = async {
-            match fs.get_xattr(fs.root(), name.as_bytes()).await {
-                Err(FsError::NoAttribute) => Ok(None),
-                value => value.map(Some),
-            }
-        };
+        let query = xattr_of_root(fs, &name);
         let known = |state: &State| Some(state.xattrs.get(&name).cloned());
         let value = self.unless_silent(fs, thread, query, known).await?.value();
         let xattrs = &mut self.0.lock().xattrs;
@@ -270,6 +262,14 @@ impl KnownRoot {
 
     pub(super) fn closed(&self, handle: u64) {
         self.0.lock().handles.remove(&handle);
+    }
+}
+
+/// Returns the value of the root's extended attribute `name`, if it has one.
+async fn xattr_of_root<C: Cluster>(fs: &Filesystem<C>, name: &XattrName) -> Result<Option<Bytes>, FsError> {
+    match fs.get_xattr(fs.root(), name.as_bytes()).await {
+        Err(FsError::NoAttribute) => Ok(None),
+        value => value.map(Some),
     }
 }
 
