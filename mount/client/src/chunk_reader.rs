@@ -21,7 +21,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -279,7 +279,7 @@ impl ChunkReader {
         let order = runs.order(parts, || {
             readers.iter().map(|reader| reader.address.clone()).collect()
         });
-        let needs_trial = readers.iter().any(|reader| reader.may_be_slow());
+        let needs_trial = readers.iter().any(|reader| reader.meter.may_be_slow());
         readers.sort_by_cached_key(|reader| {
             let before = order.iter().take_while(|address| **address != reader.address);
             (!(needs_trial && reader.meter.is_untried()), before.count())
@@ -501,6 +501,20 @@ impl ChunkReader {
     }
 }
 
+/// Whether `answer` has the location of some data instead of that data.
+fn has_places(answer: &GetChunkResponse) -> bool {
+    answer.place.is_some() || answer.parts.iter().any(|part| part.place.is_some())
+}
+
+/// Returns the number of parts of a batch whose data is in `answer`.
+fn delivered_parts(answer: &GetChunkResponse) -> usize {
+    answer
+        .parts
+        .iter()
+        .filter(|part| !part.payload.is_empty())
+        .count()
+}
+
 /// The calls to one node, and its health.
 struct NodeReader {
     address: String,
@@ -508,8 +522,6 @@ struct NodeReader {
     calls: NodeCalls<GetChunkRequest, GetChunkResponse>,
     health: Mutex<Health>,
     meter: LinkMeter,
-    /// Whether its latest response had locations instead of data. The meter cannot measure those.
-    sends_places: AtomicBool,
     /// The number of requests so far, and the number of the latest one that got a response.
     asked: AtomicU64,
     answered: AtomicU64,
@@ -551,7 +563,6 @@ impl NodeReader {
             calls,
             health: Mutex::default(),
             meter: LinkMeter::default(),
-            sends_places: AtomicBool::new(false),
             asked: AtomicU64::new(0),
             answered: AtomicU64::new(0),
             without_files: Mutex::default(),
@@ -612,21 +623,9 @@ impl NodeReader {
             () = self.overtaken(number) => Err(ReadError::Failed(String::from("the node responds only to later requests"))),
         };
         drop(in_flight);
-        let has_all_data = |answer: &GetChunkResponse| {
-            answer.place.is_none()
-                && answer
-                    .parts
-                    .iter()
-                    .filter(|part| !part.payload.is_empty())
-                    .count()
-                    == parts
-        };
-        if let Ok(answer) = &result {
-            let has_places = answer.place.is_some() || answer.parts.iter().any(|part| part.place.is_some());
-            self.sends_places.store(has_places, Ordering::Relaxed);
-        }
         match &result {
-            Ok(answer) if has_all_data(answer) => transfer.complete(),
+            Ok(answer) if has_places(answer) => transfer.bypass(),
+            Ok(answer) if delivered_parts(answer) == parts => transfer.complete(),
             Err(ReadError::Failed(_)) => drop(transfer),
             _ => transfer.withdraw(),
         }
@@ -638,10 +637,6 @@ impl NodeReader {
             Err(_) => {}
         }
         result
-    }
-
-    fn may_be_slow(&self) -> bool {
-        !self.sends_places.load(Ordering::Relaxed) && self.meter.may_be_slow()
     }
 
     fn is_outpaced(&self, others: &[Arc<NodeReader>]) -> bool {

@@ -39,6 +39,8 @@ struct State {
     /// The start of the current service time, while bulk transfers are in flight.
     serving_since: Option<Instant>,
     measured: Option<Measured>,
+    /// Whether data has bypassed the link since its last completed transfer.
+    is_bypassed: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -140,10 +142,12 @@ impl LinkMeter {
         state.recent().is_none() && state.bulk_in_flight == 0
     }
 
-    /// Whether the link is slow, or is in use although its speed is unknown.
+    /// Whether the link is slow, or is in use although its speed is unknown. Neither matters while the data
+    /// bypasses it.
     pub fn may_be_slow(&self) -> bool {
         let state = self.0.lock();
-        state.s_per_mib() >= OUTPACED_S_PER_MIB || (state.recent().is_none() && state.bulk_in_flight > 0)
+        let is_unknown = state.recent().is_none() && state.bulk_in_flight > 0;
+        !state.is_bypassed && (state.s_per_mib() >= OUTPACED_S_PER_MIB || is_unknown)
     }
 
     /// Whether no bulk transfer is in flight.
@@ -184,9 +188,15 @@ impl Transfer {
         self.is_complete = true;
     }
 
-    /// Records that the response came without the data, as a chunk's location does. It may have waited behind
-    /// another transfer and end at the same moment. That transfer keeps its service time, without which the
-    /// link would seem infinitely fast.
+    /// Records that the response has the location of the data, which the reader gets without the link.
+    pub fn bypass(self) {
+        self.meter.0.lock().is_bypassed = true;
+        self.withdraw();
+    }
+
+    /// Records that the response came without the data. It may have waited behind another transfer and end at
+    /// the same moment. That transfer keeps its service time, without which the link would seem infinitely
+    /// fast.
     pub fn withdraw(mut self) {
         if std::mem::take(&mut self.bytes) >= BULK_BYTES_MIN {
             self.meter.0.lock().end_bulk();
@@ -208,6 +218,7 @@ impl Drop for Transfer {
         let mut state = self.meter.0.lock();
         if self.is_complete {
             state.transferred_bytes += self.bytes as u64;
+            state.is_bypassed = false;
         }
         if self.bytes < BULK_BYTES_MIN {
             return;
