@@ -144,11 +144,11 @@ def settle(disks: Sequence[HardDisk], quiet_s: float = 1) -> None:
     wait_until("the disks rest", is_quiet, [])
 
 
-def cold_read(disks: Sequence[HardDisk], path: Path) -> Cost:
+def cold_read(disks: Sequence[HardDisk], path: Path, quiet_s: float = 1) -> Cost:
     """Only here do the disks take time, because that decides which requests meet in their queues."""
     for disk in disks:
         forget_pages(disk.path)
-    settle(disks)
+    settle(disks, quiet_s)
     for disk in disks:
         disk.set_slowdown(SLOWDOWN)
     cost = cost_of(disks, lambda: read_file(path))
@@ -207,8 +207,7 @@ def undisturbed_read(cluster: Launcher, disks: Sequence[HardDisk]) -> Cost:
     """
     for attempt in range(READS_MAX):
         mount = cluster.mount(f"reader-{attempt}")
-        settle(disks, QUIET_S)
-        cost = cold_read(disks, mount / "film")
+        cost = cold_read(disks, mount / "film", QUIET_S)
         if not cost.writes:
             return cost
     raise ClusterError(f"the nodes wrote during each of {READS_MAX} reads, so reading seems to cause writes")

@@ -4,7 +4,6 @@ use std::fs;
 use std::thread::sleep;
 use std::time::Duration;
 
-use quorumfs_machines::Volume;
 use quorumfs_proto::FsError;
 use quorumfs_tests::environment::wait_for;
 use quorumfs_tests::healing::{SeededFile, ask, assert_served, damage, number, upload};
@@ -13,33 +12,13 @@ use quorumfs_tests::{Cluster, Random};
 use super::lan::MIB;
 use super::mount::Mount;
 use super::retention::{make_history, snapshots};
-use super::stage::{machine_of, stage};
+use super::stage::{machine_of, stage, start_on_disks, wait_slowly};
 
 const LIMIT: Duration = Duration::from_secs(120);
 const HISTORY: [(&str, usize); 4] = [("a", 0), ("b", 6), ("c", 6), ("d", 6)];
 
-/// Gives each node a disk of its own, and starts the first three.
-pub fn start_on_disks(cluster: &Cluster, mib: &[u64]) -> Vec<Volume> {
-    let add = |(slot, mib): (usize, &u64)| {
-        machine_of(cluster, slot).add_volume(cluster.data_directory(slot), mib << 20)
-    };
-    let disks = cluster.slots().zip(mib).map(add).collect();
-    (1..=3).for_each(|slot| cluster.start_node(slot));
-    cluster.wait_ready();
-    cluster.wait_feature_level();
-    disks
-}
-
 pub fn health(cluster: &Cluster, slot: usize) -> String {
     ask(cluster, slot, "/status")["health"].to_string()
-}
-
-#[track_caller]
-pub fn wait_slowly(what: &str, holds: impl Fn() -> bool) {
-    wait_for(what, LIMIT, || {
-        sleep(Duration::from_millis(500));
-        holds()
-    });
 }
 
 fn some_files(cluster: &Cluster) -> Vec<SeededFile> {

@@ -22,27 +22,12 @@ use quorumfs_tests::random::Content;
 use quorumfs_tests::{Cluster, Random, Stopwatch};
 use serde_json::{Value, json};
 
-use super::stage::machine_of;
+use super::stage::{add_homes, bootstrap, machine_of};
 
 const LIMIT: Duration = Duration::from_secs(150);
 const FILE_BYTES: u64 = 200_000;
 /// Problems are reported within seconds, and garbage is freed as quickly.
 const QUICK: [&str; 4] = ["--probe-interval-ms", "1000", "--sweep-interval-s", "2"];
-
-/// Gives each node a home disk of its own.
-fn add_homes(cluster: &Cluster, mib: &[u64]) -> Vec<Volume> {
-    let add = |(slot, mib): (usize, &u64)| {
-        machine_of(cluster, slot).add_volume(cluster.data_directory(slot), mib << 20)
-    };
-    cluster.slots().zip(mib).map(add).collect()
-}
-
-/// Starts the first `count` nodes, which bootstrap the cluster.
-fn bootstrap(cluster: &Cluster, count: usize) {
-    (1..=count).for_each(|slot| cluster.start_node(slot));
-    cluster.wait_ready();
-    cluster.wait_feature_level();
-}
 
 /// Mounts a disk, and adds it to a running node.
 fn add_disk(cluster: &Cluster, slot: usize, path: &Path, mib: u64) -> Volume {

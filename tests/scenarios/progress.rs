@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use quorumfs_machines::Link;
 use quorumfs_tests::Cluster;
 
-use super::deletion::{health, wait_slowly};
-use super::stage::{machine_of, stage};
+use super::deletion::health;
+use super::stage::{machine_of, stage, wait_slowly};
 
 #[test]
 fn leader_without_large_packets_steps_down() {

@@ -12,9 +12,8 @@ use quorumfs_sim::files::{File, Mount as Files, Outcome};
 use quorumfs_tests::healing::{ask, number};
 use quorumfs_tests::{Cluster, Sandbox};
 
-use super::deletion::{start_on_disks, wait_slowly};
 use super::mount::Mount;
-use super::stage::{set_distance, stage};
+use super::stage::{set_distance, stage, start_on_disks, wait_slowly};
 
 #[test]
 fn new_leader_keeps_quota_of_paused_mount() {

@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use clap::Parser as _;
 use nix::sys::signal::Signal;
-use quorumfs_machines::{Hardware, Link, Machine, Simulation, seed_of_test};
+use quorumfs_machines::{Hardware, Link, Machine, Simulation, Volume, seed_of_test};
 use quorumfs_node::server::StartAgain;
 use quorumfs_node_cluster::config::{Config, Settings};
+use quorumfs_tests::environment::wait_for;
 use quorumfs_tests::process::Process;
 use quorumfs_tests::simulated::{Host, World};
 use quorumfs_tests::{Cluster, Sandbox};
@@ -81,6 +82,37 @@ fn log_by_machine(sandbox: &Sandbox) {
 pub fn machine_of(cluster: &Cluster, slot: usize) -> Machine {
     let address: std::net::SocketAddrV4 = cluster.grpc_address(slot).parse().expect("an address");
     Machine::at(*address.ip())
+}
+
+/// Gives each node a home disk of its own.
+pub fn add_homes(cluster: &Cluster, mib: &[u64]) -> Vec<Volume> {
+    let add = |(slot, mib): (usize, &u64)| {
+        machine_of(cluster, slot).add_volume(cluster.data_directory(slot), mib << 20)
+    };
+    cluster.slots().zip(mib).map(add).collect()
+}
+
+/// Starts the first `count` nodes, which bootstrap the cluster.
+pub fn bootstrap(cluster: &Cluster, count: usize) {
+    (1..=count).for_each(|slot| cluster.start_node(slot));
+    cluster.wait_ready();
+    cluster.wait_feature_level();
+}
+
+/// Gives each node a home disk of its own, and starts the first three.
+pub fn start_on_disks(cluster: &Cluster, mib: &[u64]) -> Vec<Volume> {
+    let disks = add_homes(cluster, mib);
+    bootstrap(cluster, 3);
+    disks
+}
+
+/// Waits up to two minutes for a condition that is too costly to check often.
+#[track_caller]
+pub fn wait_slowly(what: &str, holds: impl Fn() -> bool) {
+    wait_for(what, Duration::from_secs(120), || {
+        std::thread::sleep(Duration::from_millis(500));
+        holds()
+    });
 }
 
 /// Partitions two machines from each other in both directions, or heals the partition.
