@@ -32,15 +32,6 @@ impl Outcome {
         changed.into_iter().map(SnapshotId::leased_as)
     }
 
-    /// Whether the leader kept the command's piggybacked operation. If it did not, the first result belongs
-    /// to the deferred write. Only meaningful if [`crate::Command::has_piggyback`] is true.
-    pub fn has_piggyback(&self) -> bool {
-        matches!(
-            self.results.first(),
-            Some(OperationResult::Entry { .. } | OperationResult::Renamed { .. })
-        )
-    }
-
     /// Returns the attributes of `inode` after the command, if the command used it and it still exists.
     pub fn attributes_of(&self, inode: InodeNumber) -> Option<&Attributes> {
         self.touched.iter().find(|attributes| attributes.inode == inode)

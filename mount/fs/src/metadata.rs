@@ -169,8 +169,8 @@ impl<C: Cluster> Metadata<C> {
         self.mutate_with(operation, &[], Deferral::IfAllowed).await
     }
 
-    /// Applies `operation` followed by `then`, atomically. Only a single operation can be piggybacked or
-    /// deferred, apart from a creation with the ACLs that it inherits.
+    /// Applies `operation` followed by `then`, atomically. Only a single operation can be deferred, apart from
+    /// a creation with the ACLs that it inherits.
     pub(crate) async fn mutate_with(
         &self,
         operation: Operation,
@@ -193,9 +193,6 @@ impl<C: Cluster> Metadata<C> {
         if !began.has_ended()
             && let Some(outcome) = self.write_back.defer(&operation, then, how)
         {
-            return Ok(outcome);
-        }
-        if let Some(outcome) = Box::pin(self.write_back.piggyback(&operation, then, began)).await? {
             return Ok(outcome);
         }
         let mut command = Command::single(operation);

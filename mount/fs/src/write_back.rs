@@ -21,21 +21,6 @@
 //! - After a crash, a prefix of the entries has taken effect.
 //! - No entry is dropped. If the disks are full, the queue waits. If the cluster rejects an entry, which
 //!   requires an eviction, its data is saved and later entries destroy nothing ([`rejection`]).
-//!
-//! # Piggybacking
-//!
-//! A creation or rename is sent in the same command as the deferred data of the previous new file.
-//!
-//! In a directory that several mounts use, each change of a name waits first for the queue and then for its
-//! own command. Without piggybacking, an application that writes one file after another would wait for two
-//! commands per file.
-//!
-//! Invariant: like every commit of the queue, the command never waits for another mount's queue. The leader
-//! drops the piggybacked operation if it would have to wait, and the caller then sends it separately.
-//!
-//! On the wire, a `Create` or `Rename` is piggybacked if it is the first operation of a command and the
-//! second is a `DeferredWrite`. The leader also drops it if it is subject to a quota. The outcome then lacks
-//! its result.
 
 pub(crate) mod deferral;
 mod diversions;
@@ -58,7 +43,7 @@ use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::limits::{
     COMMAND_INLINE_BYTES_MAX, COMMAND_OPERATIONS_MAX, INLINE_BYTES_MAX, RESERVED_INODES_MAX,
 };
-use quorumfs_proto::{FsError, InodeNumber, Operation, Outcome};
+use quorumfs_proto::{FsError, InodeNumber};
 use quorumfs_runtime::Retry;
 
 pub use self::diversions::DivertedDirectories;
@@ -72,8 +57,7 @@ use crate::kernel::interrupt::interruptible;
 use crate::mount::Mount;
 use crate::mount::leased::Leased;
 use crate::state::buffer::Pack;
-use crate::state::queue::{Change, Entry, WriteBackQueue};
-use crate::state::tenure::Period;
+use crate::state::queue::{Change, Entry};
 use crate::write::send::{Entries, Part, Requester};
 use crate::{Cluster, Durability, OpenInode};
 
@@ -243,16 +227,13 @@ impl<C: Cluster> WriteBack<C> {
             }
             queue.last()
         };
-        self.wait_for_commit(last, self.start_commits(last)).await
+        self.wait_for_commit(last).await
     }
 
-    /// Waits for the `commit` of the entries up to `last`. If the call times out, the commit continues and
-    /// later changes wait for it.
-    async fn wait_for_commit<T>(
-        &self,
-        last: u64,
-        commit: impl Future<Output = Result<T, FsError>>,
-    ) -> Result<T, FsError> {
+    /// Commits the entries up to `last`. If the call times out, the commit continues and later changes wait
+    /// for it.
+    async fn wait_for_commit(self: &Arc<Self>, last: u64) -> Result<(), FsError> {
+        let commit = self.start_commits(last);
         self.within_call_time(|| self.awaited_by_queue(), interruptible(commit))
             .await
             .inspect_err(|_| self.mount.leases.lock().queue.note_overdue(last))
@@ -311,7 +292,7 @@ impl<C: Cluster> WriteBack<C> {
             queue.last()
         };
         // Entries that remain are retried at the next tick.
-        let _ = self.wait_for_commit(last, self.start_commits(last)).await;
+        let _ = self.wait_for_commit(last).await;
     }
 
     /// Returns the result for a sync of `inode`: [`FsError::Io`] if a deferred change of it was rejected.
@@ -612,102 +593,6 @@ impl<C: Cluster> WriteBack<C> {
     /// Whether the oldest entry is waiting for disk space, which blocks all later changes.
     pub(crate) fn is_stalled(&self) -> bool {
         self.is_stalled.load(Relaxed)
-    }
-
-    /// Tries to commit the queue together with `operation` and `then`. `None` means that the operation had no
-    /// effect. An error means that its outcome is unknown.
-    pub(crate) async fn piggyback(
-        self: &Arc<Self>,
-        operation: &Operation,
-        then: &[Operation],
-        began: &Arc<Period>,
-    ) -> Result<Option<Outcome>, FsError> {
-        if !operation.may_be_piggybacked() || !then.iter().all(Operation::completes_piggyback) {
-            return Ok(None);
-        }
-        let last = {
-            let queue = &self.mount.leases.lock().queue;
-            if self.carrier(queue).is_none() {
-                return Ok(None);
-            }
-            queue.last()
-        };
-        let write_back = Arc::clone(self);
-        let operation = operation.clone();
-        let began = Arc::clone(began);
-        let then = then.to_vec();
-        let committed =
-            spawn_commit(async move { write_back.commit_with_piggyback(operation, &then, &began).await });
-        self.wait_for_commit(last, committed).await
-    }
-
-    /// Returns the file and the last pack of the only entry, if that entry holds the first data ever written
-    /// to the file and this mount has a write lease on the file.
-    fn carrier(&self, queue: &WriteBackQueue<OpenInode<C>>) -> Option<(OpenInode<C>, u64)> {
-        let (_, Entry::Content { file, last, .. }) = queue.entries().front()? else {
-            return None;
-        };
-        let may_carry = queue.entries().len() == 1
-            && queue.appending().is_empty()
-            && queue.sent() <= queue.decided()
-            && file.state.lock().is_unwritten()
-            && self.mount.cluster.write_lease(file.inode).is_some();
-        may_carry.then(|| (file.clone(), *last))
-    }
-
-    async fn commit_with_piggyback(
-        &self,
-        operation: Operation,
-        then: &[Operation],
-        began: &Period,
-    ) -> Result<Option<Outcome>, FsError> {
-        let turn = self.turn.try_lock().ok();
-        let Some(_turn) = turn.filter(|turn| !turn.incident.is_open() && !self.is_stalled()) else {
-            return Ok(None);
-        };
-        let ((file, last), through) = {
-            let queue = &mut self.mount.leases.lock().queue;
-            let Some(carrier) = self.carrier(queue) else {
-                return Ok(None);
-            };
-            if matches!(operation, Operation::Rename { .. }) {
-                // The new name may be visible to other mounts.
-                queue.expose_all();
-            }
-            (carrier, queue.last())
-        };
-        let Ok(lock) = file.commit_lock.try_lock() else {
-            return Ok(None);
-        };
-        let packs = file.whole_queued_batch(last).unwrap_or_default();
-        if packs.is_empty() || !packs.iter().all(|pack| pack.is_inline()) {
-            return Ok(None);
-        }
-        let first = Entries {
-            operations: vec![operation],
-            through,
-        };
-        let part = Part::buffered(&file, &packs);
-        // Recalls wait for this command, because it holds the turn.
-        let sent = with_reserve(self.mount.send_together(
-            &[part],
-            &first,
-            &|operations| operations.extend_from_slice(then),
-            Requester::Path(began),
-        ))
-        .await;
-        drop(lock);
-        self.mount.open.remove_if_idle(&file);
-        match sent {
-            Ok(mut outcome) => {
-                // The other results belong to the write of the deferred data.
-                outcome.results.truncate(1);
-                Ok(outcome.has_piggyback().then_some(outcome))
-            }
-            Err(error) if error.is_undecided() => Err(self.note_sent(through, error)),
-            // The data and the operation will be resent separately, to find out which of them was rejected.
-            Err(_) => Ok(None),
-        }
     }
 }
 

@@ -1,5 +1,5 @@
-//! Piggybacking: a synchronous operation is sent in the same command as the deferred writes that were queued
-//! before it.
+//! Piggybacking: mounts of 0.5.0 send a synchronous operation in the same command as the deferred writes that
+//! were queued before it. Only the leader uses this module, and only for those mounts.
 //!
 //! Deferred writes must never wait for another session. The leader therefore drops the piggybacked operation
 //! if it cannot be proposed immediately, and the sender detects this from the missing result.
@@ -7,13 +7,8 @@
 use super::{Command, Operation, Target};
 
 impl Operation {
-    /// Whether the operation may share a command with deferred writes.
-    pub fn may_be_piggybacked(&self) -> bool {
-        matches!(self, Operation::Create { .. } | Operation::Rename { .. })
-    }
-
-    /// Whether the operation sets an ACL that a piggybacked creation inherits. From [`crate::level::TEAMS`]
-    /// on, such operations may follow the deferred writes, and are dropped with the creation.
+    /// Whether the operation sets an ACL that a piggybacked creation inherits. Such operations follow the
+    /// deferred writes, and are dropped with the creation.
     pub fn completes_piggyback(&self) -> bool {
         matches!(
             self,
@@ -28,6 +23,13 @@ impl Operation {
 impl Command {
     /// Whether the first operation is a piggybacked one.
     pub fn has_piggyback(&self) -> bool {
-        matches!(&self.operations[..], [first, Operation::DeferredWrite { .. }, ..] if first.may_be_piggybacked())
+        matches!(
+            &self.operations[..],
+            [
+                Operation::Create { .. } | Operation::Rename { .. },
+                Operation::DeferredWrite { .. },
+                ..
+            ]
+        )
     }
 }

@@ -78,7 +78,7 @@ fn a_strict_command_costs_one_call_one_entry_and_few_waits() {
 }
 
 #[test]
-fn a_new_file_in_a_shared_directory_takes_one_entry() {
+fn a_new_file_in_a_shared_directory_takes_two_entries() {
     const FILES: u64 = 300;
     let sandbox = Sandbox::alone("costs-shared");
     let cluster = Cluster::start(&sandbox);
@@ -92,7 +92,7 @@ fn a_new_file_in_a_shared_directory_takes_one_entry() {
         fs::write(path, number.to_string()).expect("write");
     }
     let logged = entries() - before;
-    let most = FILES * 5 / 4 + 4 * OTHERS_PER_S * start.elapsed().as_secs();
+    let most = FILES * 9 / 4 + 4 * OTHERS_PER_S * start.elapsed().as_secs();
     assert!(logged < most, "{logged} entries for {FILES} files");
     for number in (0..FILES).rev() {
         let path = mounts[(number as usize + 1) % 2].path(format!("shared/{number}"));

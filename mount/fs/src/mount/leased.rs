@@ -171,7 +171,7 @@ impl<C: Cluster> Leases<C> {
         }
         let undecided = self.undecided();
         let effects = Effects::of(&command);
-        let has_only_entries = through > 0 && !command.has_piggyback();
+        let has_only_entries = through > 0;
         let mut pending = PendingChange::begin(&self.leased, &effects);
         let decided = self.cluster.mutate_covered(command, stored).await;
         pending.is_decided = !decided.value.as_ref().is_err_and(|error| error.is_undecided());
@@ -183,7 +183,7 @@ impl<C: Cluster> Leases<C> {
         let is_certain = undecided == Some(leased.undecided);
         let lease = if is_certain { decided.lease } else { None };
         leased.queue.forget(through);
-        if through > 0 && self.has_unleased_directory(&outcome) {
+        if has_only_entries && self.has_unleased_directory(&outcome) {
             // Without a lease, no recall tells this mount when other mounts read the directory.
             leased.queue.expose_all();
         }
@@ -414,8 +414,6 @@ struct Effects {
     /// Whether the command adds a name to a directory whose number is unknown, because an earlier operation
     /// creates or opens it.
     in_created: bool,
-    /// Whether the first operation is one that the leader may drop.
-    has_piggyback: bool,
 }
 
 impl Effects {
@@ -423,7 +421,6 @@ impl Effects {
     /// cache.
     fn of(command: &Command) -> Effects {
         let mut effects = Effects {
-            has_piggyback: command.has_piggyback(),
             locks: command.changed_locks(),
             ..Effects::default()
         };
@@ -476,11 +473,7 @@ impl Effects {
         outcome
             .changed_snapshots()
             .for_each(|leased| view.forget_past(index, leased));
-        // In a command with a piggybacked operation, only that operation changes names, and the leader may
-        // have dropped it.
-        let is_dropped = self.has_piggyback && !outcome.has_piggyback();
-        let names = if is_dropped { &[] } else { &self.names[..] };
-        for (parent, name, at, change) in names {
+        for (parent, name, at, change) in &self.names {
             let result = outcome.results.get(*at);
             if matches!(result, Some(OperationResult::Renamed { inode, other }) if *other == Some(*inode)) {
                 // Renaming a file onto one of its own hard links changes nothing.
