@@ -3,6 +3,8 @@
 //! Legacy code pages are rejected instead of guessed, because a wrong guess could select a different data
 //! directory.
 
+use encoding_rs::{UTF_8, UTF_16BE, UTF_16LE};
+
 /// An unsupported encoding of a configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EncodingError {
@@ -20,27 +22,23 @@ pub enum EncodingError {
 /// [`EncodingError`] for any other encoding.
 pub fn decode(bytes: &[u8]) -> Result<String, EncodingError> {
     // A file without a byte order mark starts with an ASCII character, so a zero byte reveals UTF-16.
-    let text = match bytes {
-        [0xFF, 0xFE, ..] | [_, 0, ..] => wide(bytes, u16::from_le_bytes)?,
-        [0xFE, 0xFF, ..] | [0, _, ..] => wide(bytes, u16::from_be_bytes)?,
-        _ => {
-            let is_unreadable =
-                |line: &[u8]| !line.trim_ascii().starts_with(b"#") && str::from_utf8(line).is_err();
-            if let Some(index) = bytes.split(|byte| *byte == b'\n').position(is_unreadable) {
-                return Err(EncodingError::CodePage(index + 1));
-            }
-            String::from_utf8_lossy(bytes).into_owned()
-        }
+    let unmarked = match bytes {
+        [_, 0, ..] => UTF_16LE,
+        [0, _, ..] => UTF_16BE,
+        _ => UTF_8,
     };
-    Ok(text.trim_start_matches('\u{FEFF}').to_string())
+    let (text, encoding, is_malformed) = unmarked.decode(bytes);
+    if encoding != UTF_8 && (is_malformed || text.contains('\0')) {
+        return Err(EncodingError::Wide);
+    }
+    match text.lines().position(is_unreadable_setting) {
+        Some(index) if is_malformed => Err(EncodingError::CodePage(index + 1)),
+        _ => Ok(text.into_owned()),
+    }
 }
 
-fn wide(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, EncodingError> {
-    let (pairs, rest) = bytes.as_chunks();
-    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-    text.ok()
-        .filter(|text| rest.is_empty() && !text.contains('\0'))
-        .ok_or(EncodingError::Wide)
+fn is_unreadable_setting(line: &str) -> bool {
+    !line.trim_ascii().starts_with('#') && line.contains(char::REPLACEMENT_CHARACTER)
 }
 
 #[cfg(test)]
