@@ -109,7 +109,10 @@ pub enum ConnectError {
     #[error("{FENCED}")]
     Fenced,
     /// The cluster's feature level is below [`quorumfs_proto::level::OLDEST`].
-    #[error("a node of the cluster runs a release before 0.5.0; upgrade all nodes first")]
+    #[error(
+        "a node of the cluster runs a release before {}; upgrade all nodes first",
+        quorumfs_proto::release::OLDEST
+    )]
     TooOld,
     /// No leader was found in time.
     #[error("found no leader within {} s ({problems})", .waited.as_secs())]

@@ -169,8 +169,8 @@ impl<C: Cluster> Metadata<C> {
         self.mutate_with(operation, &[], Deferral::IfAllowed).await
     }
 
-    /// Applies `operation` followed by `then`, atomically. Only a single operation can be deferred, apart from
-    /// a creation with the ACLs that it inherits.
+    /// Applies `operation` followed by `then`, atomically. Only a single operation can be deferred, apart
+    /// from a creation with the ACLs that it inherits.
     pub(crate) async fn mutate_with(
         &self,
         operation: Operation,
