@@ -310,6 +310,9 @@ impl MemoryCluster {
         if self.is_full.load(Ordering::SeqCst) && !command.frees_space() {
             return (Err(FsError::NoSpace), Vec::new());
         }
+        if command.operations.iter().any(allocates_too_much) {
+            return (Err(FsError::NoSpace), Vec::new());
+        }
         if !command.chunks.is_empty() && self.kill_chunks.swap(false, Ordering::SeqCst) {
             return (Err(FsError::ChunkDead), Vec::new());
         }
@@ -410,7 +413,7 @@ impl MemoryCluster {
         if let Query::Space = query {
             let space = Space {
                 capacity_bytes: 1 << 40,
-                available_bytes: 1 << 39,
+                available_bytes: AVAILABLE_BYTES,
                 inodes: view.inode_count(),
             };
             return (Ok(Reply::Space(space)), view.index());
@@ -470,6 +473,14 @@ impl Connection {
             tokio::task::yield_now().await;
         }
     }
+}
+
+/// The free space that the cluster reports, whatever it stores.
+const AVAILABLE_BYTES: u64 = 1 << 39;
+
+/// Whether a leader would refuse `operation` because its range does not fit on the disks.
+fn allocates_too_much(operation: &Operation) -> bool {
+    matches!(operation, Operation::Allocate { range, clears: false, .. } if range.length > AVAILABLE_BYTES)
 }
 
 impl Cluster for Connection {

@@ -77,6 +77,8 @@ async fn a_range_becomes_a_hole_or_extends_the_file() {
     assert_eq!(read(&fs, handle, 0, 30_000).await, expected);
     let beyond = allocate(range(1, u64::MAX >> 1), false, true).await;
     assert_eq!(beyond, Err(FsError::FileTooLarge));
+    let too_much = allocate(range(0, 1 << 60), false, true).await;
+    assert_eq!(too_much, Err(FsError::NoSpace));
     close(&fs, handle).await;
     assert_eq!(contents(&fs, "file").await, expected);
 }
