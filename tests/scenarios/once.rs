@@ -68,8 +68,8 @@ fn append(client: &WireClient, lane: u16, inode: InodeNumber, text: &'static str
 
 /// Mounts of 0.5.0 send a creation together with the deferred data of their previous file.
 #[test]
-fn p4_piggybacked_creation_takes_effect_once() {
-    let sandbox = stage("p4-piggyback");
+fn p4_creation_after_deferred_write_takes_effect_once() {
+    let sandbox = stage("p4-creation");
     let cluster = Cluster::start(&sandbox);
     let client = WireClient::connect(&cluster.members());
     let first = inode_of(&client.mutate(&client.operation(0, 1, create_in_root("first", NewKind::File))));

@@ -103,7 +103,6 @@ use quorumfs_runtime::ToEnd;
 pub use self::error::{ConsensusError, ProposeError};
 pub use self::fatal::FatalError;
 pub use self::log::LogStatus;
-pub use self::members::FormerVoters;
 pub use self::meters::ConsensusMeasured;
 pub use self::options::{ConsensusOptions, Observer, Timings};
 pub use self::position::{members_at, voters_at};

@@ -11,15 +11,6 @@ use super::error::ProposeError;
 use super::types::{LogId, TypeConfig, VoterId, nodes_of};
 use super::{Consensus, named_leader};
 
-/// What becomes of the members that lose their votes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FormerVoters {
-    /// They leave the cluster.
-    Leave,
-    /// They become learners, except those whose slot has a new incarnation.
-    Stay,
-}
-
 impl Consensus {
     /// Adds a node that gets the log but does not vote. Returns when the node is a learner, not when it has
     /// caught up.
@@ -31,12 +22,9 @@ impl Consensus {
         added.await.map(drop).map_err(membership_error)
     }
 
-    /// Makes exactly these nodes the voters, by a joint change. Each must be a learner or voter.
-    pub async fn change_voters(
-        &self,
-        voters: BTreeSet<NodeId>,
-        former: FormerVoters,
-    ) -> Result<(), ProposeError> {
+    /// Makes exactly these nodes the voters, by a joint change. Each must be a learner or voter. The former
+    /// voters become learners, except those whose slot has a new incarnation.
+    pub async fn change_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), ProposeError> {
         let voters: BTreeSet<VoterId> = voters.into_iter().map(VoterId).collect();
         // openraft would skip the joint configuration if the old and new majorities always overlap. That
         // protects the log, but chunk quorums and placement also follow the voter sets, and must cover the
@@ -49,9 +37,6 @@ impl Consensus {
         {
             let joint = vec![old.clone(), voters.clone()];
             last = Some(self.append_membership(joint, nodes.clone(), last).await?);
-        }
-        if former == FormerVoters::Leave {
-            return self.change_members(voters.into(), false).await;
         }
         // An old incarnation must go in the same entry. As a learner, it could not be told from a new one.
         for old in current.voter_ids().filter(|old| !voters.contains(old)) {
@@ -87,10 +72,10 @@ impl Consensus {
 
     /// Completes an interrupted change of the voters, if there is one. A change takes two log entries, and a
     /// leader that fails between them leaves the cluster in the joint configuration.
-    pub async fn finish_change(&self, former: FormerVoters) -> Result<(), ProposeError> {
+    pub async fn finish_change(&self) -> Result<(), ProposeError> {
         let sets = self.voter_sets();
         if sets.are_changing() {
-            self.change_voters(sets.newest(), former).await
+            self.change_voters(sets.newest()).await
         } else {
             Ok(())
         }
@@ -106,26 +91,24 @@ impl Consensus {
     pub async fn set_addresses(&self, members: Vec<Member>) -> Result<(), ProposeError> {
         // openraft warns against `SetNodes` because a different node may be at the new address. It is safe
         // here: each message names its receiver, and other nodes reject it.
-        self.change_members(ChangeMembers::SetNodes(nodes_of(members)), true)
+        self.change_members(ChangeMembers::SetNodes(nodes_of(members)))
             .await
     }
 
     /// Removes these learners.
     pub async fn remove_learners(&self, learners: BTreeSet<NodeId>) -> Result<(), ProposeError> {
         let learners = learners.into_iter().map(VoterId).collect();
-        self.change_members(ChangeMembers::RemoveNodes(learners), true)
-            .await
+        self.change_members(ChangeMembers::RemoveNodes(learners)).await
     }
 
     fn change_members(
         &self,
         change: ChangeMembers<VoterId, Addresses>,
-        retains: bool,
     ) -> BoxFuture<'_, Result<(), ProposeError>> {
         Box::pin(async move {
             self.0
                 .raft
-                .change_membership(change, retains)
+                .change_membership(change, true)
                 .await
                 .map(drop)
                 .map_err(membership_error)

@@ -16,7 +16,6 @@ mod report;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
 use futures::future::OptionFuture;
 use quorumfs_consensus::Observer as _;
 use quorumfs_leases::shown::ShownInodes;
@@ -147,7 +146,7 @@ impl LeaderCalls {
             }
             return Ok((reply, None));
         }
-        let _piggyback = self.admit_piggyback(session, &mut mutation.command);
+        mutation.command.drop_piggyback();
         let command = &mutation.command;
         let unfinished = match &command.operations[..] {
             [Operation::AdministerSnapshots(SnapshotAction::Create(name, _))] => {
@@ -290,39 +289,6 @@ impl LeaderCalls {
         Ok(unfinished)
     }
 
-    /// Acquires the name locks and lease admission for the piggybacked operation of `command`, if it has one.
-    /// The operation is dropped if it would have to wait or falls under a quota, because the session that it
-    /// would wait for may itself be waiting for the deferred data in this command.
-    fn admit_piggyback(
-        &self,
-        session: SessionId,
-        command: &mut Command,
-    ) -> Option<impl Sized + Send + use<'_>> {
-        if !command.has_piggyback() {
-            return None;
-        }
-        let view = self.context.view();
-        let is_free = footprint::quotas_of(&view, command).is_empty()
-            && footprint::trees_with_outdated_allowances(&view, command).is_empty();
-        let taking = async {
-            let used = self.names.take(names_of(command), command.finds_by_name()).await;
-            (
-                used,
-                self.leases
-                    .admit(session, || self.concerned_by(session, command))
-                    .await,
-            )
-        };
-        let admitted = is_free.then(|| taking.now_or_never()).flatten();
-        if admitted.is_none() {
-            command.operations.remove(0);
-            command
-                .operations
-                .retain(|operation| !operation.completes_piggyback());
-        }
-        admitted
-    }
-
     /// Returns the inodes that `command` reads or writes in the current state.
     fn concerned_by(&self, session: SessionId, command: &Command) -> ShownInodes {
         // The fallback is harmless: a node with corrupt metadata stops and applies nothing more.
@@ -450,7 +416,7 @@ impl LeaderCalls {
             .query_under_leases(session, query, token, call, request)
             .await?
         {
-            (ClientResponse::Reply(answer), Some(mut grant)) if request.takes_extras && grant.covers => {
+            (ClientResponse::Reply(answer), Some(mut grant)) if grant.covers => {
                 let answer = self.add_extras(query, token, answer, &mut grant).await?;
                 Ok((ClientResponse::Reply(answer), Some(grant)))
             }
@@ -508,7 +474,7 @@ impl LeaderCalls {
                 self.snapshots.complete(details);
             }
             if let Ok(Reply::Entries(page)) = &mut answer
-                && request.accepts_partial_listings
+                && request.takes_leases
                 && self.leases.omit_written(session, page)
             {
                 shown = ShownInodes::by_query(query, answer.as_ref().ok(), Vec::new());

@@ -567,8 +567,8 @@ impl WritePath {
     }
 
     /// Returns `false` if a write or `reservation` of `session` must fail with ENOSPC.
-    /// `has_reserved` tells whether an earlier reservation covers its data. A node that no longer leads returns
-    /// `true`, and leaves the decision to its successor.
+    /// `has_reserved` tells whether an earlier reservation covers its data. A node that no longer leads
+    /// returns `true`, and leaves the decision to its successor.
     async fn gets_space(
         &self,
         session: SessionId,

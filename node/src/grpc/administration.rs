@@ -146,7 +146,8 @@ async fn leader(parts: &Components) -> Result<&Arc<LeaderCalls>, AdminError> {
     Ok(&parts.calls)
 }
 
-/// Commits `body`. A body that the previous release cannot decode must be refused here below its feature level.
+/// Commits `body`. A body that the previous release cannot decode must be refused here below its feature
+/// level.
 async fn commit(parts: &Components, body: LogBody) -> Result<(), AdminError> {
     Ok(mounts::commit(leader(parts).await?, body).await??)
 }

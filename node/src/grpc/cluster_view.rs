@@ -15,11 +15,11 @@ use quorumfs_wire::{ClusterView, GroupUpdate};
 use tokio::sync::mpsc::{Sender, WeakSender};
 
 /// While this node leads, sends the view immediately and after each change. `digest` identifies the groups
-/// that the client has, if it understands groups. Returns when the `notices` stream ends.
+/// that the client has. Returns when the `notices` stream ends.
 pub(super) async fn publish(
     node: NodeHandle,
     allows_stand_ins: bool,
-    digest: Option<u64>,
+    digest: u64,
     notices: WeakSender<Notice>,
 ) {
     let mut client = ClientState {
@@ -43,7 +43,7 @@ pub(super) async fn publish(
 #[derive(Default)]
 struct ClientState {
     view: Option<ClusterView>,
-    digest: Option<u64>,
+    digest: u64,
     table: Option<Arc<LayoutTable>>,
     /// The slots that hold groups of `table`.
     holders: BTreeSet<Slot>,
@@ -60,8 +60,6 @@ impl ClientState {
         if table.is_some_and(|table| !self.update_groups(table, notices)) {
             return;
         }
-        // A client that does not understand groups hashes over these nodes. It often misses the holders, but
-        // still spreads its load.
         let nodes = placement.newest().into_iter().flat_map(Layout::nodes);
         let holders = nodes.filter(|node| table.is_none() || self.holders.contains(&node.slot));
         // A stand-in is a holder that receives a chunk from the client in place of the leader. Stand-ins do
@@ -84,7 +82,7 @@ impl ClientState {
             replicas: placement.newest().map_or(0, Layout::copies) as u32,
             checks_allocations: true,
             serves_prefetches: true,
-            uses_groups: table.is_some() && self.digest.is_some(),
+            uses_groups: table.is_some(),
             allows_stand_ins: allows_stand_ins && (is_spread || leader_holds_nothing),
             allows_own_stand_in: allows_stand_ins,
         };
@@ -99,15 +97,13 @@ impl ClientState {
         if self.table.as_ref().is_some_and(|sent| sent.epoch == table.epoch) {
             return true;
         }
-        if let Some(known) = self.digest {
-            let sent = self.table.as_ref().map(|sent| sent.groups.as_slice());
-            let update = GroupUpdate::between(sent.unwrap_or_default(), &table.groups);
-            let digest = update.digest;
-            if digest != known && notices.try_send(Notice::Groups(update)).is_err() {
-                return false;
-            }
-            self.digest = Some(digest);
+        let sent = self.table.as_ref().map(|sent| sent.groups.as_slice());
+        let update = GroupUpdate::between(sent.unwrap_or_default(), &table.groups);
+        let digest = update.digest;
+        if digest != self.digest && notices.try_send(Notice::Groups(update)).is_err() {
+            return false;
         }
+        self.digest = digest;
         self.holders = table
             .groups
             .iter()
@@ -148,7 +144,7 @@ mod tests {
             digest,
             ..ClientState::default()
         };
-        let mut client = connect(Some(0));
+        let mut client = connect(0);
         assert_eq!(groups_sent(&mut client, 1, 0), Some(GROUP_COUNT));
         assert_eq!(groups_sent(&mut client, 2, 0), None);
         assert_eq!(groups_sent(&mut client, 3, 64), Some(64));
@@ -156,6 +152,5 @@ mod tests {
         assert_eq!(groups_sent(&mut reconnected, 4, 64), None);
         assert_eq!(groups_sent(&mut reconnected, 5, 70), Some(6));
         assert_eq!(groups_sent(&mut connect(client.digest), 5, 70), Some(GROUP_COUNT));
-        assert_eq!(groups_sent(&mut connect(None), 5, 70), None, "an older client");
     }
 }

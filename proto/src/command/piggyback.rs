@@ -1,35 +1,20 @@
 //! Piggybacking: mounts of 0.5.0 send a synchronous operation in the same command as the deferred writes that
 //! were queued before it. Only the leader uses this module, and only for those mounts.
 //!
-//! Deferred writes must never wait for another session. The leader therefore drops the piggybacked operation
-//! if it cannot be proposed immediately, and the sender detects this from the missing result.
+//! The leader drops that operation. The sender detects this from the missing result, and sends it again
+//! alone.
 
 use super::{Command, Operation, Target};
 
-impl Operation {
-    /// Whether the operation sets an ACL that a piggybacked creation inherits. Such operations follow the
-    /// deferred writes, and are dropped with the creation.
-    pub fn completes_piggyback(&self) -> bool {
-        matches!(
-            self,
-            Operation::SetXattr {
-                inode: Target::Created(0),
-                ..
-            }
-        )
-    }
-}
-
 impl Command {
-    /// Whether the first operation is a piggybacked one.
-    pub fn has_piggyback(&self) -> bool {
-        matches!(
-            &self.operations[..],
-            [
-                Operation::Create { .. } | Operation::Rename { .. },
-                Operation::DeferredWrite { .. },
-                ..
-            ]
-        )
+    /// Removes the piggybacked operation, if there is one, and the ACLs that it would inherit.
+    pub fn drop_piggyback(&mut self) {
+        use Operation::{Create, DeferredWrite, Rename, SetXattr};
+        if let [Create { .. } | Rename { .. }, DeferredWrite { .. }, ..] = &self.operations[..] {
+            self.operations.remove(0);
+            let created = Target::Created(0);
+            self.operations
+                .retain(|operation| !matches!(operation, SetXattr { inode, .. } if *inode == created));
+        }
     }
 }

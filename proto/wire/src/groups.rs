@@ -13,10 +13,12 @@ use crate::messages::{GroupHolders, GroupUpdate};
 
 const DIGEST_KEY: &str = "quorumfs-groups";
 
-/// Returns the digest of the groups that the client of a stream has; `None` if the client does not understand
-/// groups.
-pub fn announced_digest<T>(request: &Request<T>) -> Option<u64> {
-    request.metadata().get(DIGEST_KEY)?.to_str().ok()?.parse().ok()
+/// Returns the digest of the groups that the client of a stream has; 0 if it has none.
+pub fn announced_digest<T>(request: &Request<T>) -> u64 {
+    let digest = request.metadata().get(DIGEST_KEY);
+    digest
+        .and_then(|digest| digest.to_str().ok()?.parse().ok())
+        .unwrap_or(0)
 }
 
 impl GroupUpdate {
@@ -101,9 +103,9 @@ mod tests {
         (0..GROUP_COUNT as Slot).map(group).collect()
     }
 
-    fn announced(known: &KnownGroups) -> Option<u64> {
+    fn announced(known: &KnownGroups) -> u64 {
         let mut request = Request::new(());
-        assert_eq!(announced_digest(&request), None);
+        assert_eq!(announced_digest(&request), 0);
         known.announce(&mut request);
         announced_digest(&request)
     }
@@ -121,7 +123,7 @@ mod tests {
         assert!(one.encoded_len() < 40 && one.digest != all.digest);
         known.apply(&one);
         assert_eq!(known.groups(), groups);
-        assert_eq!(announced(&known), Some(GroupUpdate::between(&[], &groups).digest));
+        assert_eq!(announced(&known), GroupUpdate::between(&[], &groups).digest);
     }
 
     #[test]

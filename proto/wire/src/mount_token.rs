@@ -30,7 +30,7 @@ impl Refuser {
         status
     }
 
-    /// Returns `None` if the refusal comes from a node that knew the token, or from an older release.
+    /// Returns `None` if the refusal comes from a node that knew the token.
     pub fn of(status: &Status) -> Option<Refuser> {
         let (filesystem, members) = status
             .metadata()

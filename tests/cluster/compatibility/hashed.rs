@@ -9,7 +9,8 @@ use serde_json::Value;
 
 use super::upgrades::{PREVIOUS, fill, mount_old, start_old};
 
-/// Fills a hashed cluster of the previous release, and stops it. Returns it and a copy of its directory `tree`.
+/// Fills a hashed cluster of the previous release, and stops it. Returns it and a copy of its directory
+/// `tree`.
 fn stopped_hashed_cluster(sandbox: &Sandbox, nodes: usize) -> (Cluster<'_>, PathBuf) {
     let mut builder = Cluster::builder(sandbox).nodes(nodes).for_faults();
     for slot in 1..=nodes {

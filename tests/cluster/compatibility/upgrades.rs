@@ -96,8 +96,8 @@ fn added_disk(cluster: &Cluster<'_>, slot: usize) -> Value {
     disks.find(is_added).expect("the added disk").clone()
 }
 
-/// Fills a cluster of the previous release, lets `replace` start the current binaries, and checks that nothing
-/// was lost.
+/// Fills a cluster of the previous release, lets `replace` start the current binaries, and checks that
+/// nothing was lost.
 fn upgrade(name: &str, replace: impl FnOnce(&Cluster<'_>, &Mount)) {
     let sandbox = Sandbox::heavy(name);
     let cluster = start_with_disks(&sandbox);

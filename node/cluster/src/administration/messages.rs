@@ -44,7 +44,8 @@ pub enum AdminRequest {
     CancelRemoval(BTreeSet<Slot>),
     /// Sets the number of replicas of each chunk.
     SetReplicas(u8),
-    /// Does nothing, because the leader creates the layout table by itself. It keeps its place in the encoding.
+    /// Does nothing, because the leader creates the layout table by itself. It keeps its place in the
+    /// encoding.
     EnableLayout,
     /// Sets the seconds for which a member may be silent before its data is rebuilt; `None` means never.
     SetRebuildAfter(Option<NonZeroU32>),

@@ -37,8 +37,8 @@ use crate::replication::Context;
 use crate::replication::rpc;
 use crate::replication::space::SpaceMonitor;
 use crate::replication::survey::Surveyor;
+use quorumfs_consensus::ProposeError;
 use quorumfs_consensus::transport::Purpose;
-use quorumfs_consensus::{FormerVoters, ProposeError};
 use quorumfs_metadata::{ApplyResult, LogBody};
 
 pub use self::removal::{DataLoss, UnknownSlots};
@@ -276,11 +276,7 @@ impl MembershipChanges {
         if self.context.consensus.voter_sets().are_changing() {
             // Finish an interrupted change. The lock waits for any change that this leader has in progress.
             let _turn = self.turn().await;
-            let former = match self.latest_table().await? {
-                Some(_) => FormerVoters::Stay,
-                None => FormerVoters::Leave,
-            };
-            self.context.consensus.finish_change(former).await?;
+            self.context.consensus.finish_change().await?;
         }
         // A cluster without a table gets one as soon as its voters have settled.
         match self.context.metadata.layout() {

@@ -88,8 +88,8 @@ impl Context {
         self.view().feature_level()
     }
 
-    /// Waits until a new or upgraded cluster has [`level::OLDEST`] and its key. The leader calls this before it
-    /// serves a client, commits a command or lets a node catch up, so no other code meets a lower level.
+    /// Waits until a new or upgraded cluster has [`level::OLDEST`] and its key. The leader calls this before
+    /// it serves a client, commits a command or lets a node catch up, so no other code meets a lower level.
     ///
     /// # Errors
     /// [`ProposeError`] if that takes long, or this node does not lead.

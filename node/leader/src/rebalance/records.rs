@@ -28,7 +28,8 @@ pub struct MemberChange {
 }
 
 impl Rebalancer {
-    /// Gives the cluster a table of its present placement, so that it can be repaired while a member is silent.
+    /// Gives the cluster a table of its present placement, so that it can be repaired while a member is
+    /// silent.
     pub(super) async fn begin_paused(&self) -> Result<(), ChangeError> {
         let _turn = self.settled_turn().await?;
         let change = LayoutChange::BeginPaused(self.context.placement.hashed_group());
@@ -73,7 +74,8 @@ impl Rebalancer {
     }
 
     /// Returns the records that the members' settings call for in place of those of the `paused` table, once
-    /// they are known. A setting that `quorumfs members set` would refuse is left out, and its node reports that.
+    /// they are known. A setting that `quorumfs members set` would refuse is left out, and its node reports
+    /// that.
     fn configured_records(&self, paused: &LayoutTable) -> Option<BTreeMap<Slot, MemberRecord>> {
         let reports = self.reports();
         let mut members = BTreeMap::new();

@@ -15,8 +15,7 @@ use tonic::metadata::MetadataValue;
 
 use crate::messages::{CallResponse, PutChunkResponse};
 
-/// The metadata key with which a client opts in to unsolicited notices. Older clients would mistake them for
-/// responses.
+/// The metadata key with which a client opts in to unsolicited notices.
 const NOTICES_KEY: &str = "quorumfs-notices";
 /// The time between reports: well below the shortest silence that a client acts on.
 const INTERVAL: Duration = Duration::from_millis(200);

@@ -21,7 +21,6 @@ use tracing::info;
 
 use super::{ChangeError, LAG_ENTRIES_MAX, MembershipChanges, slots_of, takes_groups, unavailable};
 use crate::replication::survey::has_enough_holders;
-use quorumfs_consensus::FormerVoters;
 
 type Voters = BTreeSet<NodeId>;
 
@@ -167,10 +166,7 @@ impl MembershipChanges {
         if let Some(secured) = &secured {
             self.surveyor.recheck(secured).map_err(unavailable)?;
         }
-        self.context
-            .consensus
-            .change_voters(next.clone(), FormerVoters::Stay)
-            .await?;
+        self.context.consensus.change_voters(next.clone()).await?;
         info!(voters = ?slots_of(&next), "the cluster has new voters");
         Ok(())
     }

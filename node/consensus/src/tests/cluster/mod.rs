@@ -189,10 +189,7 @@ async fn a_wiped_node_is_replaced_by_its_next_incarnation() {
     })
     .await;
     let voters: BTreeSet<_> = cluster.ids().into_iter().filter(|id| *id != gone).collect();
-    consensus
-        .change_voters(voters.clone(), crate::FormerVoters::Leave)
-        .await
-        .unwrap();
+    consensus.change_voters(voters.clone()).await.unwrap();
     assert_eq!(consensus.voter_sets(), VoterSets::from_iter([voters]));
     drop(consensus);
     cluster.open_sessions(21..31).await;
@@ -216,7 +213,7 @@ async fn next_leader_completes_voter_change() {
     }
     {
         // The caller that would propose the second entry is cancelled before the first entry is committed.
-        let change = consensus.change_voters(remaining.clone(), crate::FormerVoters::Leave);
+        let change = consensus.change_voters(remaining.clone());
         let is_half = eventually("there are two configurations", || {
             consensus.voter_sets().are_changing()
         });
@@ -237,12 +234,12 @@ async fn next_leader_completes_voter_change() {
         consensus.voter_sets().are_changing(),
         "it does not complete itself"
     );
-    consensus.finish_change(crate::FormerVoters::Leave).await.unwrap();
+    consensus.finish_change().await.unwrap();
     assert_eq!(consensus.voter_sets(), VoterSets::from_iter([remaining]));
     assert_eq!(
         consensus.members().len(),
-        2,
-        "the removed voter is not kept as a learner"
+        3,
+        "the former voter is kept as a learner"
     );
     drop(consensus);
     cluster.shutdown().await;
