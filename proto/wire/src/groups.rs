@@ -139,7 +139,7 @@ mod tests {
             corrupt(&mut update.changes[0]);
             let mut known = KnownGroups::default();
             known.apply(&update);
-            assert_eq!((known.groups().len(), announced(&known)), (0, Some(0)));
+            assert_eq!((known.groups().len(), announced(&known)), (0, 0));
         }
     }
 }
