@@ -3,8 +3,6 @@
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::fields::yes;
-
 /// The beginning of the text of a token, which is `qfs_ID_SECRET`.
 pub const TOKEN_PREFIX: &str = "qfs_";
 
@@ -73,7 +71,7 @@ impl TokenRequest {
 }
 
 /// A token, without its secret.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct TokenView {
     /// The token ID, in hexadecimal.
     pub id: String,
@@ -88,32 +86,20 @@ pub struct TokenView {
     /// The expiry time (RFC 3339); null if the token never expires.
     pub expires: Option<String>,
     /// Whether this is a mount token. Its `directory` follows renames.
-    #[serde(default)]
-    #[schema(required)]
     pub mount: bool,
     /// The owner of everything that is created with the token, as `UID:GID`.
     pub owner: Option<String>,
     /// False while a new mount token does not work yet, because the nodes are counting the files in its
     /// directory.
-    #[serde(default = "yes")]
-    #[schema(required)]
     pub ready: bool,
     /// Whether the directory of a mount token was deleted; `directory` is then its path at the token's
     /// creation. An administrator's restore revives the token.
-    #[serde(default)]
-    #[schema(required)]
     pub missing: bool,
     /// Whether this token belongs to an invitation that nobody has redeemed.
-    #[serde(default)]
-    #[schema(required)]
     pub invited: bool,
     /// Whether its holder has a contact key, with which it fetches a new CA after missing a rotation.
-    #[serde(default)]
-    #[schema(required)]
     pub has_contact_key: bool,
     /// The credential that has created it, preceded by that one's creators. Empty if they are not known.
-    #[serde(default)]
-    #[schema(required)]
     pub created_by: Vec<CredentialView>,
 }
 
@@ -175,13 +161,11 @@ pub enum MountState {
 }
 
 /// A mount. It reports its own location, version and traffic; the nodes determine the other fields.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct MountView {
     /// The mount's latest session, in hexadecimal.
     pub session: String,
     /// Whether it has access.
-    #[serde(default)]
-    #[schema(required)]
     pub state: MountState,
     /// `HOST:MOUNTPOINT`, or the description of a client that does not follow this form.
     pub location: String,
@@ -209,8 +193,6 @@ pub struct MountView {
     pub locked_files: usize,
     /// The CAs that it will trust after a reboot, each as the SHA-256 of its certificate in hexadecimal.
     /// Empty if it has not reported them to the current leader.
-    #[serde(default)]
-    #[schema(required)]
     pub authorities: Vec<String>,
     /// The CA that has issued its client certificate, in the same form; null if it reports no certificate.
     pub certificate_authority: Option<String>,

@@ -24,7 +24,3 @@ pub fn known_fields<'de, T: Deserialize<'de>, D: Deserializer<'de>>(field: D) ->
     }
     Outer::deserialize(field).map(|outer| outer.known)
 }
-
-pub fn yes() -> bool {
-    true
-}

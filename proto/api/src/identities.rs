@@ -55,8 +55,6 @@ pub struct InvitationView {
     /// The expiry time (RFC 3339).
     pub expires: String,
     /// The credential that has created it, preceded by that one's creators. Empty if they are not known.
-    #[serde(default)]
-    #[schema(required)]
     pub created_by: Vec<CredentialView>,
 }
 
@@ -194,8 +192,6 @@ pub struct CertificateView {
     /// Whether the key is revoked.
     pub revoked: bool,
     /// The credential that has created it, preceded by that one's creators. Empty if they are not known.
-    #[serde(default)]
-    #[schema(required)]
     pub created_by: Vec<CredentialView>,
 }
 

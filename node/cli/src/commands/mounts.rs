@@ -127,9 +127,15 @@ mod tests {
 
     #[test]
     fn a_mount_cannot_forge_lines_and_its_silence_is_shown() {
-        let mounts = serde_json::json!([{"session": "1f", "location": "a:/b\nc", "opened": "", "silent_s": 40, "locked_files": 2}]);
+        let mount = MountView {
+            session: "1f".into(),
+            location: "a:/b\nc".into(),
+            silent_s: 40,
+            locked_files: 2,
+            ..MountView::default()
+        };
         assert_eq!(
-            listing(&serde_json::from_value::<Vec<MountView>>(mounts).unwrap()),
+            listing(&[mount]),
             "SESSION  MOUNT   ADDRESS  VERSION  TOKEN  SCOPE      READ  WRITTEN  LOCKS\n\
              1f       a:/b?c  -        -        -      all files  -     -        2\n\
              a:/b?c (1f): silent for 40 s\n"

@@ -164,17 +164,10 @@ fn describe_absent(view: &View, mount: &AbsentMount, now: Timestamp) -> Result<O
         location: location.to_string(),
         machine: machine_of(&mount.record.description),
         version: version.map(str::to_string),
-        address: None,
         token,
         opened: rfc3339(mount.record.opened),
         silent_s: now.seconds.abs_diff(ended.seconds),
-        read_bytes: None,
-        written_bytes: None,
-        rates: None,
-        locked_files: 0,
-        authorities: Vec::new(),
-        certificate_authority: None,
-        warning: None,
+        ..MountView::default()
     }))
 }
 

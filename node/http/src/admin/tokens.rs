@@ -46,13 +46,9 @@ fn token_view(id: TokenId, token: &Token, owner: Option<Owner>) -> TokenView {
         directory: display(&joined(&token.directory)),
         created: rfc3339(token.created),
         expires: token.expires.map(rfc3339),
-        mount: false,
         owner: owner.map(|owner| owner.to_string()),
         ready: true,
-        missing: false,
-        invited: false,
-        has_contact_key: false,
-        created_by: Vec::new(),
+        ..TokenView::default()
     }
 }
 
@@ -99,10 +95,7 @@ fn as_created(id: TokenId, token: &MountToken, ready: bool) -> TokenView {
         mount: true,
         owner: token.scope.owner.map(|owner| owner.to_string()),
         ready,
-        missing: false,
-        invited: false,
-        has_contact_key: false,
-        created_by: Vec::new(),
+        ..TokenView::default()
     }
 }
 

@@ -389,15 +389,24 @@ mod tests {
 
     #[test]
     fn plan_has_only_the_machines_credentials() {
-        let token = |id: &str, name: &str| json!({"id": id, "name": name, "scope": "write", "directory": "", "created": ""});
-        let mount = |location: &str, token| json!({"session": location, "location": location, "opened": "", "silent_s": 0, "locked_files": 0, "token": token});
+        let token = |id: &str, name: &str| TokenView {
+            id: id.into(),
+            name: name.into(),
+            ..TokenView::default()
+        };
+        let mount = |location: &str, token| MountView {
+            session: location.into(),
+            location: location.into(),
+            token: Some(token),
+            ..MountView::default()
+        };
         let member = |slot: u16, host: &str| json!({"slot": slot, "incarnation": "", "grpc_address": format!("{host}:1"), "http_address": "", "voter": true});
         let by = |host: &str| json!([{"kind": "node", "id": "", "name": host}]);
         let inventory = Inventory {
             members: from_value(json!([member(1, "a.x.org"), member(2, "b.x.org")])).unwrap(),
             certificates: from_value(json!([
                 {"key": "k1", "name": "a.x.org", "slot": 1, "revoked": false, "created_by": by("b.x.org")},
-                {"key": "k2", "name": "b.x.org", "slot": 2, "revoked": false},
+                {"key": "k2", "name": "b.x.org", "slot": 2, "revoked": false, "created_by": []},
                 {"key": "k3", "name": "desk", "revoked": false, "created_by": by("b.x.org")},
                 {"key": "k4", "name": "anna", "revoked": false, "created_by": by("a.x.org")},
             ]))
@@ -447,9 +456,10 @@ mod tests {
             })),
             ..MachineView::default()
         };
-        let token = |id: &str| {
-            from_value(json!({"id": id, "name": "photos", "scope": "write", "directory": "", "created": ""}))
-                .unwrap()
+        let token = |id: &str| TokenView {
+            id: id.into(),
+            name: "photos".into(),
+            ..TokenView::default()
         };
         let first = Inventory {
             machines: vec![machine("a", &["shared", "1"]), machine("b", &["shared", "2"])],
