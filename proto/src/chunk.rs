@@ -1,6 +1,5 @@
 //! File data: immutable, checksummed chunks, and the extents that map files onto them.
 
-use std::fmt;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -13,7 +12,8 @@ use crate::ids::{ChunkId, InodeNumber};
 use crate::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX, FILE_BYTES_MAX};
 
 /// The SHA-256 of a chunk (FIPS 180-4), computed once, by its writer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, derive_more::Display)]
+#[display("{}", hex::encode(_0))]
 pub struct Sha256(pub [u8; 32]);
 
 impl Sha256 {
@@ -83,13 +83,6 @@ fn has_wide_vectors() -> bool {
     return std::is_x86_feature_detected!("avx2");
     #[cfg(not(target_arch = "x86_64"))]
     false
-}
-
-/// Formats the digest as 64 lowercase hexadecimal digits.
-impl fmt::Display for Sha256 {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex::encode(self.0))
-    }
 }
 
 /// Returns the CRC-32C (Castagnoli, RFC 3720 appendix B.4) of each 4 KiB block of `payload`; the last block

@@ -6,18 +6,13 @@ use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 /// The number of an inode. Never reused; the root directory is [`InodeNumber::ROOT`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]
+#[display("{_0}")]
 pub struct InodeNumber(pub u64);
 
 impl InodeNumber {
     /// The root directory of the filesystem (FUSE_ROOT_ID).
     pub const ROOT: InodeNumber = InodeNumber(1);
-}
-
-impl fmt::Display for InodeNumber {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0)
-    }
 }
 
 /// The ID of a session: 64 random bits that the client generates when it starts.

@@ -22,7 +22,8 @@ pub struct NodeId {
 
 /// The ID of a cluster: 16 bytes, derived from its initial members. Disaster recovery replaces it with a
 /// random ID.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
+#[display("{}", hex::encode(_0))]
 pub struct ClusterId(pub [u8; 16]);
 
 impl ClusterId {
@@ -34,12 +35,6 @@ impl ClusterId {
     /// Parses the hexadecimal form that `Display` writes.
     pub fn from_hex(text: &str) -> Option<ClusterId> {
         <[u8; 16]>::from_hex(text).ok().map(ClusterId)
-    }
-}
-
-impl fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex::encode(self.0))
     }
 }
 

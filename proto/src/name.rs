@@ -17,8 +17,9 @@ const COOKIE_MIN: u64 = 3;
 const COOKIE_KEY: [u8; 16] = *b"QuorumFS dirents";
 
 /// The name of a directory entry: 1 to 255 bytes without `/` and NUL, neither `.` nor `..`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display)]
 #[serde(try_from = "Bytes", into = "Bytes")]
+#[display("{}", String::from_utf8_lossy(_0))]
 pub struct Name(Bytes);
 
 impl Name {
@@ -50,12 +51,6 @@ impl Name {
 impl fmt::Debug for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "\"{}\"", self.0.escape_ascii())
-    }
-}
-
-impl fmt::Display for Name {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", String::from_utf8_lossy(&self.0))
     }
 }
 

@@ -7,8 +7,6 @@
 //! Invariant: a setting's position and default never change. The position identifies it in the log, in the
 //! metadata and on the wire, and the default stands in wherever it was never set or a peer does not know it.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use crate::durability::{Durability, WriteBackSettings};
@@ -111,11 +109,13 @@ pub struct Definition {
 }
 
 /// The valid values of a setting, and their representation as a number.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, derive_more::Display)]
 pub enum Values {
     /// 0 for off and 1 for on.
+    #[display("true or false")]
     Switch,
     /// A number.
+    #[display("a whole number between {min} and {max}")]
     Number {
         /// The minimum.
         min: u32,
@@ -123,6 +123,7 @@ pub enum Values {
         max: u32,
     },
     /// The position of one of these words.
+    #[display("{}", _0.join(" or "))]
     Choice(&'static [&'static str]),
 }
 
@@ -133,16 +134,6 @@ impl Values {
             Values::Switch => value <= 1,
             Values::Number { min, max } => (min..=max).contains(&value),
             Values::Choice(words) => (value as usize) < words.len(),
-        }
-    }
-}
-
-impl fmt::Display for Values {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Values::Switch => write!(out, "true or false"),
-            Values::Number { min, max } => write!(out, "a whole number between {min} and {max}"),
-            Values::Choice(words) => write!(out, "{}", words.join(" or ")),
         }
     }
 }

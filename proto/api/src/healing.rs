@@ -250,15 +250,7 @@ pub enum WalkReason {
 
 impl fmt::Display for WalkReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            WalkReason::Start => "start",
-            WalkReason::SnapshotInstalled => "snapshot_installed",
-            WalkReason::EffectsDropped => "effects_dropped",
-            WalkReason::ContentLost => "content_lost",
-            WalkReason::MoreMissing => "more_missing",
-            WalkReason::PlacementChanged => "placement_changed",
-            WalkReason::Requested => "requested",
-        })
+        self.serialize(f)
     }
 }
 

@@ -4,8 +4,6 @@
 //! `NAME@INODE`, so a late call cannot hit a successor of the same name. The ID of a static volume is the
 //! path of any directory.
 
-use std::fmt;
-
 pub use quorumfs_api_client::files::VOLUME_SNAPSHOTS as SNAPSHOTS;
 use quorumfs_proto::Sha256;
 
@@ -36,9 +34,11 @@ impl Handle {
     }
 }
 
+#[derive(derive_more::Display)]
 pub enum VolumeId {
     Dynamic(Handle),
     /// A path without its leading slash.
+    #[display("/{_0}")]
     Static(String),
 }
 
@@ -67,15 +67,6 @@ impl VolumeId {
         match self {
             VolumeId::Dynamic(Handle { name, inode }) => valid(format!("{name}.{inode}")),
             VolumeId::Static(path) => valid(format!("static-{}", digest(path))),
-        }
-    }
-}
-
-impl fmt::Display for VolumeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            VolumeId::Dynamic(handle) => handle.fmt(f),
-            VolumeId::Static(path) => write!(f, "/{path}"),
         }
     }
 }
