@@ -12,6 +12,7 @@
 
 pub mod access;
 pub mod acl;
+pub mod address;
 pub mod attributes;
 pub mod call;
 pub mod chunk;

@@ -29,7 +29,7 @@ pub(crate) fn update(nodes: &NodeAddresses) {
     let file = RESOLVER.file();
     let members = nodes.member_addresses();
     for address in &members {
-        RESOLVER.prefetch(address.rsplit_once(':').map_or(address, |(host, _)| host));
+        RESOLVER.prefetch(quorumfs_proto::address::split(address).0);
     }
     if nodes.is_remembered {
         file.set(FILESYSTEM, nodes.filesystem.iter().cloned().collect());

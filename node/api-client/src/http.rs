@@ -524,7 +524,7 @@ struct Names;
 impl Names {
     /// Waits for the first lookup of `address` (`host:port`). The request that follows reports a failure.
     fn prepare(address: &str) {
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        let host = quorumfs_proto::address::split(address).0;
         let _ = futures::executor::block_on(RESOLVER.resolve(&host.to_lowercase()));
     }
 }

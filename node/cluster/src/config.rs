@@ -632,9 +632,8 @@ fn read_secret(path: &Path) -> Result<ClusterSecret, ConfigError> {
 
 /// Whether `address` has the form `HOST:PORT`.
 pub fn is_host_and_port(address: &str) -> bool {
-    address.rsplit_once(':').is_some_and(|(host, port)| {
-        !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0) && !host.contains(['/', ' ', '@'])
-    })
+    let (host, port) = quorumfs_proto::address::split(address);
+    !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0) && !host.contains(['/', ' ', '@'])
 }
 
 fn check_address(field: &'static str, address: &str) -> Result<(), ConfigError> {

@@ -383,7 +383,7 @@ fn tls(found: &mut Examination, settings: &Settings) {
             "not configured, so the node serves only this machine unless `insecure-plaintext` is set; `quorumfs tls` creates certificates",
         );
     };
-    let host = settings.own().and_then(|own| Some(own.rsplit_once(':')?.0));
+    let host = settings.own().map(|own| quorumfs_proto::address::split(own).0);
     match certificate::check(authority, certificate, key, host) {
         Ok((verdict, text)) => found.note(verdict, "TLS", text),
         Err(error) => found.note(Problem, "TLS", format!("{error:#}")),

@@ -94,7 +94,7 @@ fn slot_of(node: &Node, name: &str) -> anyhow::Result<u16> {
 /// Finds a member by its address, its host, or its host without the domain.
 pub fn slot_among(members: &[MemberView], name: &str) -> anyhow::Result<u16> {
     let is_named = |address: &str| {
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        let host = quorumfs_proto::address::split(address).0;
         let short = host.split('.').next().unwrap_or(host);
         [address, host, host.trim_matches(['[', ']']), short]
             .iter()

@@ -18,10 +18,11 @@ pub fn address(host: &str, port: u16) -> String {
 
 /// The inverse of [`address`].
 pub fn split(address: &str) -> anyhow::Result<(&str, u16)> {
-    address
-        .rsplit_once(':')
-        .and_then(|(host, port)| Some((host.trim_matches(['[', ']']), port.parse().ok()?)))
-        .with_context(|| format!("{address:?} is not HOST:PORT"))
+    let port = quorumfs_proto::address::split(address).1.parse();
+    let port = port
+        .ok()
+        .with_context(|| format!("{address:?} is not HOST:PORT"))?;
+    Ok((quorumfs_proto::address::host_of(address), port))
 }
 
 fn resolve(host: &str) -> anyhow::Result<Vec<IpAddr>> {

@@ -176,7 +176,7 @@ fn label(name: &str, address: SocketAddr) -> String {
 
 async fn resolve(name: &str) -> Result<Vec<SocketAddr>, String> {
     let timeout = Duration::from_millis(RESOLVE_TIMEOUT_MS);
-    let (host, port) = name.rsplit_once(':').unwrap_or_default();
+    let (host, port) = quorumfs_proto::address::split(name);
     let port = port.parse().unwrap_or_default();
     match tokio::time::timeout(timeout, quorumfs_flow::RESOLVER.resolve(host)).await {
         Err(_) => Err(format!("its name was not resolved in {RESOLVE_TIMEOUT_MS} ms")),

@@ -32,7 +32,7 @@ impl ListenerNames {
         if let Ok(literal) = address.parse() {
             return Ok(literal);
         }
-        let (host, port) = address.rsplit_once(':').unwrap_or_default();
+        let (host, port) = quorumfs_proto::address::split(address);
         let found = futures::executor::block_on(RESOLVER.resolve_fresh(host));
         let ip = preferred(&found.map_err(|error| ConfigError::Unresolved { field, error })?);
         self.0.push((host.to_owned(), ip));

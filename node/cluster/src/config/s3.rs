@@ -31,8 +31,8 @@ impl S3Config {
             return Ok(None);
         };
         check_address("s3", &address)?;
-        let (host, port) = address.rsplit_once(':').unwrap_or_default();
-        let (http_host, _) = http.rsplit_once(':').unwrap_or_default();
+        let (host, port) = quorumfs_proto::address::split(&address);
+        let (http_host, _) = quorumfs_proto::address::split(http);
         let beside_http = SocketAddr::new(listen_http.ip(), port.parse().unwrap_or_default());
         let is_same_host = host.eq_ignore_ascii_case(http_host);
         let listen = listen.or(is_same_host.then(|| beside_http.to_string()));

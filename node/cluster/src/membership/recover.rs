@@ -228,10 +228,9 @@ fn position_if_intact(path: &std::path::Path) -> anyhow::Result<Position> {
 
 /// Waits for the lookup of `address`, so that a slow name server does not make a running node look lost.
 async fn look_up(address: &str) {
-    if let Some((host, _)) = address.rsplit_once(':') {
-        // The request that follows reports a failure.
-        let _ = quorumfs_flow::RESOLVER.resolve_fresh(host).await;
-    }
+    let (host, _) = quorumfs_proto::address::split(address);
+    // The request that follows reports a failure.
+    let _ = quorumfs_flow::RESOLVER.resolve_fresh(host).await;
 }
 
 /// Checks that `member` is alive with the same incarnation in the same cluster, and reports no problem with

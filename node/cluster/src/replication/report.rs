@@ -56,12 +56,7 @@ impl MemberState {
 
 /// Returns the host in the gRPC address of `member`, by which its certificate and `quorumfs stolen` name it.
 pub fn host_of(member: &Member) -> String {
-    let host = member
-        .addresses
-        .grpc
-        .rsplit_once(':')
-        .map_or("", |(host, _)| host);
-    host.trim_matches(['[', ']']).to_string()
+    quorumfs_proto::address::host_of(&member.addresses.grpc).to_string()
 }
 
 /// What a member has said about itself, and what follows from comparing that with its earlier reports.

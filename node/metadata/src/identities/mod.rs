@@ -145,8 +145,6 @@ pub struct Seat {
 impl Seat {
     /// Returns the host in its address.
     pub fn host(&self) -> &str {
-        self.address
-            .rsplit_once(':')
-            .map_or("", |(host, _)| host.trim_matches(['[', ']']))
+        quorumfs_proto::address::host_of(&self.address)
     }
 }

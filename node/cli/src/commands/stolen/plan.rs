@@ -16,6 +16,7 @@ use quorumfs_api::machines::{
 };
 use quorumfs_api::membership::{MemberView, MembershipView};
 use quorumfs_api_client::Node;
+use quorumfs_proto::address::host_of;
 use quorumfs_runtime::this_machine;
 
 use crate::commands::members::slot_among;
@@ -372,13 +373,6 @@ impl Plan {
 
 fn uses(mount: &MountView, token: &TokenView) -> bool {
     mount.token.as_ref().is_some_and(|used| used.id == token.id)
-}
-
-fn host_of(address: &str) -> &str {
-    address
-        .rsplit_once(':')
-        .map_or(address, |(host, _)| host)
-        .trim_matches(['[', ']'])
 }
 
 #[cfg(test)]

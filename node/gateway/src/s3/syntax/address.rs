@@ -79,9 +79,7 @@ pub fn unknown_domain() -> S3Error {
 }
 
 fn host_name(host: &str) -> &str {
-    host.rsplit_once(':')
-        .map_or(host, |(name, _port)| name)
-        .trim_end_matches('.')
+    quorumfs_proto::address::split(host).0.trim_end_matches('.')
 }
 
 fn bucket_in_host<'a>(host: &'a str, domains: &[String]) -> Option<&'a str> {
