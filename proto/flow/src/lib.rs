@@ -30,6 +30,7 @@ pub use address_file::AddressFile;
 pub use connect::{connect, connect_within};
 pub use meter::{LinkMeter, Transfer};
 pub use resolver::{RESOLVER, Resolver};
+pub use socket::{set_option, tcp_info};
 pub use watched::Watched;
 pub use window::{Window, WindowPermit};
 

@@ -1,6 +1,6 @@
 //! Reads the kernel's statistics of a TCP connection to another machine, and limits its receive window.
 
-use std::os::fd::{AsRawFd as _, RawFd};
+use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,31 +44,14 @@ impl RemoteSocket {
         })
     }
 
-    fn info(&self) -> Option<libc::tcp_info> {
-        // SAFETY: `tcp_info` consists of integers, for which zero is valid.
-        let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
-        let mut length = size_of_val(&info) as libc::socklen_t;
-        // SAFETY: the kernel writes at most `length` bytes to `info`.
-        let result = unsafe {
-            libc::getsockopt(
-                self.descriptor,
-                libc::IPPROTO_TCP,
-                libc::TCP_INFO,
-                (&raw mut info).cast(),
-                &raw mut length,
-            )
-        };
-        (result == 0).then_some(info)
-    }
-
     /// Whether the peer's machine has not acknowledged the latest data in time.
     pub(crate) fn is_retransmitting(&self) -> bool {
-        self.info().is_some_and(|info| info.tcpi_retransmits > 0)
+        tcp_info(&self.descriptor).is_some_and(|info| info.tcpi_retransmits > 0)
     }
 
     /// Returns `None` if the connection has failed, or the kernel does not report all of the sample.
     pub(crate) fn sample(&self) -> Option<Sample> {
-        let info = self.info()?;
+        let info = tcp_info(&self.descriptor)?;
         let duration = |micros: u32| Duration::from_micros(micros.into());
         (info.tcpi_state != TCP_CLOSE && info.tcpi_min_rtt > 0).then(|| Sample {
             min_round_trip: self.path.min_round_trip(duration(info.tcpi_min_rtt)),
@@ -81,16 +64,31 @@ impl RemoteSocket {
     /// Limits the receive window. If the kernel refuses, the window stays as it is.
     pub(crate) fn limit_receive_window(&self, bytes: usize) {
         let bytes = bytes as libc::c_int;
-        let length = size_of_val(&bytes) as libc::socklen_t;
-        // SAFETY: the kernel reads `length` bytes from `bytes`.
-        unsafe {
-            libc::setsockopt(
-                self.descriptor,
-                libc::IPPROTO_TCP,
-                libc::TCP_WINDOW_CLAMP,
-                (&raw const bytes).cast(),
-                length,
-            )
-        };
+        set_option(&self.descriptor, libc::IPPROTO_TCP, libc::TCP_WINDOW_CLAMP, bytes);
     }
+}
+
+/// Returns the kernel's statistics of a TCP connection.
+pub fn tcp_info(socket: &impl AsRawFd) -> Option<libc::tcp_info> {
+    // SAFETY: `tcp_info` consists of integers, for which zero is valid.
+    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+    let mut length = size_of_val(&info) as libc::socklen_t;
+    // SAFETY: the kernel writes at most `length` bytes to `info`.
+    let result = unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            (&raw mut info).cast(),
+            &raw mut length,
+        )
+    };
+    (result == 0).then_some(info)
+}
+
+/// Sets a socket option, and returns whether the kernel has accepted it.
+pub fn set_option(socket: &impl AsRawFd, level: libc::c_int, name: libc::c_int, value: libc::c_int) -> bool {
+    let length = size_of_val(&value) as libc::socklen_t;
+    // SAFETY: the kernel reads `length` bytes from `value`.
+    unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), length) == 0 }
 }

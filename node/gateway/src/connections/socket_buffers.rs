@@ -2,10 +2,10 @@
 //!
 //! An option that the kernel rejects only costs memory or speed, so no error is reported.
 
-use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
 use libc::{IPPROTO_TCP, SOL_SOCKET, c_int};
+use quorumfs_flow::{set_option, tcp_info};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
@@ -100,20 +100,7 @@ fn grow_window(stream: &TcpStream, bytes: c_int) {
 
 /// Returns the shortest round trip of the connection, or zero if it is unknown.
 fn min_round_trip(stream: &TcpStream) -> Duration {
-    // SAFETY: `tcp_info` consists of integers, for which zero is valid.
-    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
-    let mut length = size_of_val(&info) as libc::socklen_t;
-    // SAFETY: the kernel writes at most `length` bytes to `info`.
-    unsafe {
-        libc::getsockopt(
-            stream.as_raw_fd(),
-            IPPROTO_TCP,
-            libc::TCP_INFO,
-            (&raw mut info).cast(),
-            &raw mut length,
-        )
-    };
-    match info.tcpi_min_rtt {
+    match tcp_info(stream).map_or(0, |info| info.tcpi_min_rtt) {
         u32::MAX => Duration::ZERO,
         micros => Duration::from_micros(micros.into()),
     }
@@ -122,13 +109,6 @@ fn min_round_trip(stream: &TcpStream) -> Duration {
 /// Makes writes to `stream` wait while [`UNSENT_BYTES_MAX`] are not sent.
 pub(super) fn limit_unsent(stream: &TcpStream) {
     set_option(stream, IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX);
-}
-
-/// Returns whether the kernel has accepted the option.
-fn set_option(stream: &TcpStream, level: c_int, name: c_int, value: c_int) -> bool {
-    let length = size_of_val(&value) as libc::socklen_t;
-    // SAFETY: the kernel reads `length` bytes from `value`.
-    unsafe { libc::setsockopt(stream.as_raw_fd(), level, name, (&raw const value).cast(), length) == 0 }
 }
 
 #[cfg(test)]
