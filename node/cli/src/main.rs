@@ -20,7 +20,6 @@ mod values;
 
 use std::io::Write as _;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::FromArgMatches as _;
@@ -138,23 +137,11 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Backup(wanted) => return backup::run(connection, wanted, json),
         Command::History(wanted) => history::run(&node()?, &wanted.path, json)?,
         Command::Restore(options) => restore::run(&node()?, options, json)?,
-        Command::Top(wanted) => {
-            return top::run(
-                connection,
-                wanted.mount.as_deref(),
-                Duration::from_secs_f64(wanted.interval),
-                json,
-            );
-        }
+        Command::Top(wanted) => return top::run(connection, wanted, json),
         Command::Audit(wanted) => return audit::run(&node()?, wanted.last, json),
         Command::Webhook { action } => webhook::run(&node()?, action.as_ref(), json)?,
         Command::Doctor => return doctor::run(&connection.config, json),
-        Command::Bench(wanted) => bench::run(
-            &wanted.directory,
-            Duration::from_secs_f64(wanted.time),
-            wanted.size.into(),
-            json,
-        )?,
+        Command::Bench(wanted) => bench::run(wanted, json)?,
         // A debug bundle is useful even without a node.
         Command::Debug {
             action: DebugAction::Bundle { file },

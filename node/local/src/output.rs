@@ -153,6 +153,21 @@ pub fn size(bytes: u64) -> String {
     ByteSize(bytes).to_string()
 }
 
+/// Prints the result of a command that was run with `--json`.
+pub fn print_json(result: serde_json::Value) {
+    say!("{result}");
+}
+
+/// Prints the result of a command as `value` if it was run with `--json`, and otherwise as `text`.
+pub fn print_result(json: bool, value: serde_json::Value, text: &str) {
+    if json { print_json(value) } else { say!("{text}") }
+}
+
+/// Like [`printable`], for a path.
+pub fn printable_path(path: &std::path::Path) -> String {
+    printable(&path.to_string_lossy())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, ensure};
 use quorumfs_api::transfer::Details;
 use quorumfs_local::file_errors::FileContext as _;
-use quorumfs_local::output::{complain, printable};
+use quorumfs_local::output::{complain, printable_path};
 use quorumfs_local::tree::{Directory, relative, split};
 
 use super::access;
@@ -155,7 +155,7 @@ impl<'a> Target<'a> {
     /// Returns `path` as text for a message.
     pub(super) fn shown(&self, path: &[u8]) -> String {
         let whole = crate::local::below(&self.root_name, path);
-        printable(&whole.to_string_lossy()).to_string()
+        printable_path(&whole)
     }
 
     /// Returns the paths above the copy, beginning with the root.

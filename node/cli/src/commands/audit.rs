@@ -8,7 +8,7 @@ use itertools::Itertools as _;
 use quorumfs_api::healing::{AuditOutcome, AuditReport};
 use quorumfs_api::nodes::NodeView;
 use quorumfs_api_client::{Node, decode};
-use quorumfs_local::exit_codes::ATTENTION;
+use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::output::say;
 use quorumfs_local::progress::poll;
 use reqwest::Method;
@@ -77,7 +77,7 @@ pub fn run(node: &Node, last: bool, json: bool) -> anyhow::Result<ExitCode> {
     } else {
         say!("No audit has run since this node started.");
     }
-    Ok(ExitCode::from(if has_problem { ATTENTION } else { 0 }))
+    Ok(attention_if(has_problem))
 }
 
 fn slots(slots: &[u16]) -> String {

@@ -25,7 +25,7 @@ use quorumfs_backup::job::contact::knows_cluster;
 use quorumfs_backup::job::invitation::JobInvitation;
 use quorumfs_backup::job::local::Store;
 use quorumfs_backup::job::{schedule, timer};
-use quorumfs_local::output::{complain, say};
+use quorumfs_local::output::{complain, print_json, say};
 use serde_json::json;
 
 pub use self::report::status_line;
@@ -278,10 +278,7 @@ fn add(node: &Node, wanted: &AddJobArgs, json: bool) -> anyhow::Result<()> {
         );
     }
     if json {
-        say!(
-            "{}",
-            json!({"invitation": invitation.encode()?, "job": contact.job})
-        );
+        print_json(json!({"invitation": invitation.encode()?, "job": contact.job}));
     } else {
         complain!(
             "on the backup machine, run `quorumfs backup init DIR` and paste this invitation. Keep it secret: it can read the files."

@@ -55,11 +55,16 @@ impl Drop for Scratch {
 
 /// Benchmarks `directory` and prints the results. Each timed workload runs for `time`, and the large file has
 /// `mib` MiB.
-pub fn run(directory: &Path, time: Duration, mib: usize, json: bool) -> anyhow::Result<()> {
+pub fn run(wanted: &BenchArgs, json: bool) -> anyhow::Result<()> {
+    let directory = &wanted.directory;
     let scratch = Scratch(directory.join(format!(".quorumfs-bench-{}", std::process::id())));
     fs::create_dir(&scratch.0).with_context(|| format!("cannot create {}", scratch.0.display()))?;
-    let rows = measure(&scratch.0, time, mib)
-        .with_context(|| format!("the benchmark of {} failed", directory.display()))?;
+    let rows = measure(
+        &scratch.0,
+        Duration::from_secs_f64(wanted.time),
+        wanted.size.into(),
+    )
+    .with_context(|| format!("the benchmark of {} failed", directory.display()))?;
     if json {
         say!("{}", serde_json::to_string(&rows)?);
     } else {

@@ -20,7 +20,7 @@ use quorumfs_api::health;
 use quorumfs_api::nodes::NodeView;
 use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::{Connection, Node, error_code, is_loopback};
-use quorumfs_local::exit_codes::ATTENTION;
+use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::joined_mounts::{self, JoinedMount};
 use quorumfs_local::output::Column::Left;
 use quorumfs_local::output::{complain, print, say, table};
@@ -216,7 +216,7 @@ pub fn run(file: &Path, json: bool) -> anyhow::Result<ExitCode> {
     let has_problem = findings
         .iter()
         .any(|one| matches!(one.verdict, Problem | Expired));
-    Ok(ExitCode::from(if has_problem { ATTENTION } else { 0 }))
+    Ok(attention_if(has_problem))
 }
 
 fn has_lost_settings() -> bool {

@@ -15,7 +15,7 @@ use clap::{Args, value_parser};
 use quorumfs_api::identities::AdoptRequest;
 use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::Connection;
-use quorumfs_local::output::{complain, say};
+use quorumfs_local::output::{complain, print_json, say};
 use quorumfs_local::settings::{CA_DIRECTORY, DEFAULT_FILE};
 use quorumfs_local::system;
 use quorumfs_runtime::Retry;
@@ -100,10 +100,7 @@ pub fn run(connection: &Connection, wanted: &InitArgs, json: bool) -> anyhow::Re
     let invitations = guests.iter().map(|guest| &guest.host).zip(invitations);
     if json {
         let invitations = std::collections::BTreeMap::from_iter(invitations);
-        say!(
-            "{}",
-            json!({"cluster_id": status.cluster_id, "invitations": invitations})
-        );
+        print_json(json!({"cluster_id": status.cluster_id, "invitations": invitations}));
         return Ok(());
     }
     if invite::cluster_has_key(&local_node::client()?)? {

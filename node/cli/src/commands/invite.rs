@@ -19,7 +19,7 @@ use quorumfs_api::identities::{
 use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::{Connection, Node, decode, encoded, files, has_error_code, present, tokens};
 use quorumfs_local::invitation::{Credentials, NodeString, WORKER_PREFIX};
-use quorumfs_local::output::{complain, print, say, text_table};
+use quorumfs_local::output::{complain, print, print_json, say, text_table};
 use quorumfs_local::settings::CA_DIRECTORY;
 use quorumfs_local::system;
 use quorumfs_runtime::invitation::Invitation;
@@ -154,7 +154,7 @@ pub fn run(connection: &Connection, wanted: &InviteArgs, json: bool) -> anyhow::
         (nodes(&wanted.ca_dir, &[guest], form)?.concat(), "quorumfs join")
     };
     if json {
-        say!("{}", json!({"invitation": invitation}));
+        print_json(json!({"invitation": invitation}));
     } else {
         complain!(
             "on {name}, run `{command}` as root, and paste this line. {}",

@@ -14,7 +14,7 @@ use quorumfs_api::membership::{LayoutView, MembershipView, check_spelling};
 use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::{Connection, Node};
 use quorumfs_local::invitation::{self, NodeString, Pasted};
-use quorumfs_local::output::say;
+use quorumfs_local::output::{print_result, say};
 use quorumfs_local::settings::{DEFAULT_FILE, Settings};
 use quorumfs_local::{paste, system};
 use quorumfs_runtime::Retry;
@@ -80,11 +80,7 @@ pub fn run(connection: &Connection, wanted: &JoinArgs, json: bool) -> anyhow::Re
         _ => None,
     };
     if let Some(message) = as_worker {
-        if json {
-            say!("{}", json!({"message": message}));
-        } else {
-            say!("{message}");
-        }
+        print_result(json, json!({"message": message}), &message);
         return Ok(());
     }
     if let Some(directory) = &wanted.directory {
@@ -93,11 +89,8 @@ pub fn run(connection: &Connection, wanted: &JoinArgs, json: bool) -> anyhow::Re
             if wanted.dev { "dev" } else { "nodev" },
         ];
         let directory = mount::set_up(&invitation, directory, &flags)?;
-        if json {
-            say!("{}", json!({"directory": directory}));
-        } else {
-            say!("{directory} is mounted, and /etc/fstab mounts it at boot.");
-        }
+        let text = format!("{directory} is mounted, and /etc/fstab mounts it at boot.");
+        print_result(json, json!({"directory": directory}), &text);
         return Ok(());
     }
     let slot = join_as_node(invitation, &wanted.options)?;

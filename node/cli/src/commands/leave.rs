@@ -19,7 +19,7 @@ use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::files::entries;
 use quorumfs_api_client::{Connection, Node, decode, encoded, has_error_code};
 use quorumfs_local::joined_mounts::{FILESYSTEM_TYPE, FSTAB, JoinedMount, resolved};
-use quorumfs_local::output::{complain, operands, say};
+use quorumfs_local::output::{complain, operands, print_result};
 use quorumfs_local::settings::{CA_DIRECTORY, DEFAULT_FILE, Settings};
 use quorumfs_local::system::{self, systemctl};
 use quorumfs_runtime::mount_string::MountString;
@@ -80,11 +80,7 @@ pub fn run(connection: &Connection, wanted: &LeaveArgs, json: bool) -> anyhow::R
             operands([&first.directory])
         ),
     };
-    if json {
-        say!("{}", json!({"message": message}));
-    } else {
-        say!("{message}");
-    }
+    print_result(json, json!({"message": message}), &message);
     Ok(())
 }
 

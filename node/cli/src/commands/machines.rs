@@ -12,9 +12,9 @@ use itertools::Itertools as _;
 use quorumfs_api::access::CredentialView;
 use quorumfs_api::machines::{FenceReport, MachineView, select};
 use quorumfs_api_client::{Connection, Node, decode, encoded, json_of, present};
-use quorumfs_local::exit_codes::ATTENTION;
+use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::local_time::shown;
-use quorumfs_local::output::{complain, confirm, print, printable, say, text_table};
+use quorumfs_local::output::{complain, confirm, print, print_result, printable, say, text_table};
 use quorumfs_runtime::this_machine;
 use reqwest::Method;
 
@@ -58,14 +58,7 @@ pub fn run(connection: &Connection, action: Option<&MachinesAction>, json: bool)
                 )
             })?;
             let id = this.machine.id.to_string();
-            say!(
-                "{}",
-                if json {
-                    serde_json::json!({"id": id}).to_string()
-                } else {
-                    id
-                }
-            );
+            print_result(json, serde_json::json!({"id": id}), &id);
             return Ok(ExitCode::SUCCESS);
         }
         MachinesAction::Fence { machine, yes } => {
@@ -95,11 +88,7 @@ pub fn run(connection: &Connection, action: Option<&MachinesAction>, json: bool)
             );
         }
     })?;
-    Ok(if is_complete {
-        ExitCode::SUCCESS
-    } else {
-        ATTENTION.into()
-    })
+    Ok(attention_if(!is_complete))
 }
 
 /// Shows the plan if this name may mean several machines, and fails if the user on a terminal declines it.

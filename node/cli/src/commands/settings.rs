@@ -6,7 +6,7 @@ use clap::Args;
 use quorumfs_api::settings::{ClusterSettingsChange, ClusterSettingsView};
 use quorumfs_api_client::Node;
 use quorumfs_local::output::Column::Left;
-use quorumfs_local::output::{print, say, table};
+use quorumfs_local::output::{print, print_json, table};
 use quorumfs_proto::settings::Setting;
 use serde_json::{Value, json};
 
@@ -29,7 +29,7 @@ pub fn run(node: &Node, changes: &[(String, Value)], json: bool) -> anyhow::Resu
     }
     let settings: ClusterSettingsView = node.get("/settings")?;
     if json {
-        say!("{}", json!(settings));
+        print_json(json!(settings));
         return Ok(());
     }
     let rows = settings.0.into_iter().map(|(name, value)| {

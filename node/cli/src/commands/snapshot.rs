@@ -20,8 +20,8 @@ use quorumfs_api::snapshots::{
 };
 use quorumfs_api_client::{Node, encoded, has_error_code, json_of, present};
 use quorumfs_backup::url_of;
-use quorumfs_local::exit_codes::ATTENTION;
-use quorumfs_local::output::{complain, say};
+use quorumfs_local::exit_codes::attention_if;
+use quorumfs_local::output::{complain, print_json, say};
 use quorumfs_local::progress;
 use reqwest::Method;
 use serde_json::json;
@@ -316,7 +316,7 @@ fn schedule(node: &Node, changes: &ScheduleChanges, json: bool) -> anyhow::Resul
     let hours = now.hours;
     let days = now.days;
     if json {
-        say!("{}", json!(now));
+        print_json(json!(now));
     } else if [minutes, hours, days] == [0; 3] {
         say!("Automatic snapshots are disabled.");
     } else {
@@ -345,7 +345,7 @@ fn send(node: &Node, options: &SendArgs) -> anyhow::Result<ExitCode> {
             accepts_other_filesystem: options.accept_other_filesystem,
         };
         let outcome = quorumfs_backup::pull_into(node, &pull, dir, removal(options.remove_first))?;
-        return Ok(ExitCode::from(if outcome.skipped > 0 { ATTENTION } else { 0 }));
+        return Ok(attention_if(outcome.skipped > 0));
     }
     stream(node, &options.name, options).map(|()| ExitCode::SUCCESS)
 }

@@ -15,7 +15,7 @@ use quorumfs_api_client::{Node, decode};
 use quorumfs_local::exit_codes::{ATTENTION, FAILED};
 use quorumfs_local::joined_mounts::JoinedMount;
 use quorumfs_local::output::Column::{Left, Right};
-use quorumfs_local::output::{Column, print, printable, say, size, table};
+use quorumfs_local::output::{Column, print, print_json, printable, printable_path, say, size, table};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -306,7 +306,7 @@ pub fn show_mounts(json: bool) -> ExitCode {
     let mut reports = Vec::new();
     let mut code = ExitCode::SUCCESS;
     for mount in JoinedMount::all() {
-        let directory = printable(&mount.directory.to_string_lossy());
+        let directory = printable_path(&mount.directory);
         let state = mount.check().map_err(|error| format!("{error:#}"));
         if state.is_err() {
             code = FAILED.into();
@@ -319,7 +319,7 @@ pub fn show_mounts(json: bool) -> ExitCode {
         }
     }
     if json {
-        say!("{}", json!({"mounts": reports}));
+        print_json(json!({"mounts": reports}));
     } else {
         say!("For the health of the cluster, run this command as root on a node.");
     }

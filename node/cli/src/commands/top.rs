@@ -7,7 +7,7 @@ mod programs;
 mod sample;
 
 use std::io::{IsTerminal as _, Read as _, Write as _, stdin};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -37,14 +37,10 @@ pub struct TopArgs {
     pub interval: f64,
 }
 
-pub fn run(
-    connection: &Connection,
-    mount: Option<&Path>,
-    interval: Duration,
-    json: bool,
-) -> anyhow::Result<ExitCode> {
-    if mount.is_some() || connection.has_only_mounts() {
-        let mut watcher = programs::Watcher::of(mount)?;
+pub fn run(connection: &Connection, wanted: &TopArgs, json: bool) -> anyhow::Result<ExitCode> {
+    let interval = Duration::from_secs_f64(wanted.interval);
+    if wanted.mount.is_some() || connection.has_only_mounts() {
+        let mut watcher = programs::Watcher::of(wanted.mount.as_deref())?;
         let period = programs::period(interval);
         show(json, interval.saturating_sub(period), || {
             Ok(watcher.sample(period))

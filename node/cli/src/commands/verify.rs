@@ -6,7 +6,7 @@ use clap::Args;
 use itertools::Itertools as _;
 use quorumfs_api::healing::{FileResult, FileState, NodeResult, VerifyRequest};
 use quorumfs_api_client::{Node, decode};
-use quorumfs_local::exit_codes::ATTENTION;
+use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::output::say;
 use quorumfs_local::progress;
 
@@ -51,10 +51,10 @@ pub fn run(node: &Node, path: &str, json: bool) -> anyhow::Result<ExitCode> {
         }
         say!("{}", sentence(worst));
     }
-    Ok(match worst {
-        FileState::Healthy | FileState::Repaired => ExitCode::SUCCESS,
-        FileState::Degraded | FileState::Damaged => ExitCode::from(ATTENTION),
-    })
+    Ok(attention_if(matches!(
+        worst,
+        FileState::Degraded | FileState::Damaged
+    )))
 }
 
 fn add(totals: &mut Vec<NodeResult>, nodes: Vec<NodeResult>) {

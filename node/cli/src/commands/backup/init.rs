@@ -21,7 +21,7 @@ use quorumfs_backup::job::schedule::Schedule;
 use quorumfs_backup::job::{contact, probe, timer};
 use quorumfs_backup::{Destination, Retention};
 use quorumfs_local::invitation::BACKUP_PREFIX;
-use quorumfs_local::output::{complain, printable, say};
+use quorumfs_local::output::{complain, print_json, printable, printable_path, say};
 use quorumfs_local::paste;
 use quorumfs_local::programs::mount_program;
 use serde_json::json;
@@ -86,7 +86,7 @@ pub fn run(store: &Store, wanted: &InitJobArgs, addresses: &[String], json: bool
         .then(|| timer::enable(store, &name))
         .transpose()?;
     if json {
-        say!("{}", json!({"job": contact.job, "instructions": instructions}));
+        print_json(json!({"job": contact.job, "instructions": instructions}));
         return Ok(());
     }
     let target = match job.destinations.first() {
@@ -168,7 +168,7 @@ fn require_unused(store: &Store, name: &str, dir: &Path) -> anyhow::Result<()> {
         ensure!(
             !job.command.is_empty() || !job.destinations.iter().any(is_same),
             "{} belongs to the job '{other}'; use another directory, or first run `quorumfs backup remove {other}`",
-            printable(&dir.to_string_lossy())
+            printable_path(dir)
         );
     }
     Ok(())
@@ -183,7 +183,7 @@ fn check_system_disk(job: &mut LocalJob, dir: &Path, has_consent: bool) -> anyho
     }
     let is_there =
         |known: &PathBuf| probe::is_on_system_disk(known) && matches!(Marker::read(known), Ok(Some(_)));
-    let dir = printable(&dir.to_string_lossy());
+    let dir = printable_path(dir);
     ensure!(
         has_consent
             || job.uses_system_disk
@@ -213,7 +213,7 @@ fn prepare(
         created.with_context(|| {
             format!(
                 "cannot create {}; check that its disk is mounted",
-                printable(&dir.to_string_lossy())
+                printable_path(dir)
             )
         })?;
     }
@@ -241,7 +241,7 @@ fn prepare(
             ensure!(
                 is_same && newest.directory == contact.job.directory,
                 "{} may be the backup of another filesystem or directory; {CONSENT}",
-                printable(&dir.to_string_lossy())
+                printable_path(dir)
             );
         }
     }

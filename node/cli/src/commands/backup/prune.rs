@@ -7,8 +7,8 @@ use quorumfs_backup::job::corruption::Corruption;
 use quorumfs_backup::job::local::Store;
 use quorumfs_backup::job::marker;
 use quorumfs_backup::{Destination, Retention};
-use quorumfs_local::exit_codes::ATTENTION;
-use quorumfs_local::output::{complain, operands, say};
+use quorumfs_local::exit_codes::attention_if;
+use quorumfs_local::output::{complain, operands, print_json, say};
 use serde_json::json;
 
 use super::PruneArgs;
@@ -47,7 +47,7 @@ pub fn run(store: &Store, wanted: &PruneArgs, json: bool) -> anyhow::Result<Exit
         pruned
     };
     if json {
-        say!("{}", json!({"pruned": pruned, "dry_run": wanted.dry_run}));
+        print_json(json!({"pruned": pruned, "dry_run": wanted.dry_run}));
     } else if names.is_empty() {
         say!("There is nothing to delete; --keep or --generation selects more.");
     } else {
@@ -59,9 +59,5 @@ pub fn run(store: &Store, wanted: &PruneArgs, json: bool) -> anyhow::Result<Exit
     for name in names.iter().filter(|name| !pruned.contains(name)) {
         complain!("{name} stays, because a restore or verification is reading it; try again afterwards");
     }
-    Ok(if pruned == names {
-        ExitCode::SUCCESS
-    } else {
-        ATTENTION.into()
-    })
+    Ok(attention_if(pruned != names))
 }

@@ -10,10 +10,12 @@ use quorumfs_backup::job::contact::{self, knows_cluster};
 use quorumfs_backup::job::corruption::Corruption;
 use quorumfs_backup::job::local::{LocalJob, Store};
 use quorumfs_backup::job::marker::{Marker, locate};
-use quorumfs_local::exit_codes::{ATTENTION, FAILED};
+use quorumfs_local::exit_codes::{ATTENTION, FAILED, attention_if};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::Column::{Left, Right};
-use quorumfs_local::output::{complain, print, printable, say, table, text_table};
+use quorumfs_local::output::{
+    complain, print, print_json, printable, printable_path, say, table, text_table,
+};
 use serde_json::json;
 
 use super::GenerationArgs;
@@ -79,7 +81,7 @@ pub fn jobs(connection: &Connection, store: &Store, json: bool) -> anyhow::Resul
         }
     }
     if json {
-        say!("{}", json!(jobs));
+        print_json(json!(jobs));
     } else if !jobs.is_empty() {
         let headings = [
             "NAME",
@@ -134,11 +136,11 @@ pub fn generations(store: &Store, backup: &Path, json: bool) -> anyhow::Result<(
             described["is_known_corrupt"] = corrupt.contains(&generation.name).into();
             described
         });
-        say!("{}", json!(Vec::from_iter(described)));
+        print_json(json!(Vec::from_iter(described)));
         return Ok(());
     }
     if all.is_empty() {
-        say!("{} has no generations.", printable(&dir.to_string_lossy()));
+        say!("{} has no generations.", printable_path(&dir));
         return Ok(());
     }
     let columns = [
@@ -193,16 +195,16 @@ pub fn verify(
     let found = quorumfs_backup::verify(&generation)?;
     let summary = format!(
         "{}: {} of {} files are corrupt",
-        printable(&generation.path.to_string_lossy()),
+        printable_path(&generation.path),
         found.corrupt,
         found.files
     );
     if json {
-        say!("{}", json!(found));
+        print_json(json!(found));
     } else if found.corrupt == 0 {
         say!(
             "{} is intact: {} with {}",
-            printable(&generation.path.to_string_lossy()),
+            printable_path(&generation.path),
             files(found.files),
             ByteSize(found.bytes)
         );
@@ -216,7 +218,7 @@ pub fn verify(
     anyhow::ensure!(
         job.is_some() || !acknowledges,
         "this machine has no job for {}, so there is no alarm to end",
-        printable(&dir.to_string_lossy())
+        printable_path(&dir)
     );
     if let Some(mut job) = job {
         let corruption = Corruption::of(store, &job);
@@ -237,9 +239,5 @@ pub fn verify(
             complain!("the cluster has not recorded this result: {error:#}");
         }
     }
-    Ok(if found.corrupt > 0 {
-        ATTENTION.into()
-    } else {
-        ExitCode::SUCCESS
-    })
+    Ok(attention_if(found.corrupt > 0))
 }

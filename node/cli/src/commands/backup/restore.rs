@@ -18,9 +18,9 @@ use quorumfs_api_client::{Connection, Node, decode};
 use quorumfs_backup::job::local::Store;
 use quorumfs_backup::job::marker::locate;
 use quorumfs_backup::{Cluster, Generation, Mode, Restore, Restored};
-use quorumfs_local::exit_codes::ATTENTION;
+use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::file_errors::FileContext as _;
-use quorumfs_local::output::{complain, operands, printable, say};
+use quorumfs_local::output::{complain, operands, print_json, printable_path, say};
 use quorumfs_local::temporary_mount::{TemporaryMount, Watchdog};
 use quorumfs_local::tree::relative;
 use serde_json::json;
@@ -56,7 +56,7 @@ pub fn run(
         }
     };
     if json {
-        say!("{}", json!(restored));
+        print_json(json!(restored));
     } else {
         summarize(&restored, &generation, options.mode);
     }
@@ -74,11 +74,7 @@ pub fn run(
         };
         complain!("{} files or settings {verb} restored", restored.failed);
     }
-    Ok(if restored.failed > 0 || !generation.is_complete {
-        ATTENTION.into()
-    } else {
-        ExitCode::SUCCESS
-    })
+    Ok(attention_if(restored.failed > 0 || !generation.is_complete))
 }
 
 fn summarize(restored: &Restored, generation: &Generation, mode: Mode) {
@@ -92,7 +88,7 @@ fn summarize(restored: &Restored, generation: &Generation, mode: Mode) {
         },
         files(restored.written_files),
         ByteSize(restored.written_bytes),
-        printable(&generation.path.to_string_lossy())
+        printable_path(&generation.path)
     );
     say!(
         "Entries: {} restored, {} already equal, {} kept, {} skipped, {} failed.",

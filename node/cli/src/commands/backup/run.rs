@@ -26,8 +26,8 @@ use quorumfs_backup::job::corruption::Corruption;
 use quorumfs_backup::job::local::{LocalJob, Running, Store};
 use quorumfs_backup::job::marker::{self, CONSENT, Marker};
 use quorumfs_backup::{Destination, Generation, OtherFilesystem, Outcome, Pull, url_of};
-use quorumfs_local::exit_codes::ATTENTION;
-use quorumfs_local::output::{complain, printable, say};
+use quorumfs_local::exit_codes::attention_if;
+use quorumfs_local::output::{complain, print_json, printable, printable_path, say};
 use quorumfs_local::temporary_mount::TemporaryMount;
 use quorumfs_proto::codec;
 use quorumfs_runtime::mount_string::MountString;
@@ -182,7 +182,7 @@ impl Run<'_> {
         ensure!(
             earlier.contains(&snapshot) || !snapshots_of(&dir).contains(&snapshot),
             "{} is inside the filesystem that it should back up; choose another disk with `quorumfs backup init DIR --job {}`",
-            printable(&dir.to_string_lossy()),
+            printable_path(&dir),
             self.job.access.name
         );
         let pull = Pull {
@@ -202,10 +202,7 @@ impl Run<'_> {
         self.finish(true, skipped)?;
         pruned.extend(prune()?);
         if json {
-            say!(
-                "{}",
-                json!({"generation": generation, "outcome": outcome, "pruned": pruned})
-            );
+            print_json(json!({"generation": generation, "outcome": outcome, "pruned": pruned}));
         } else {
             let [size, received] = [outcome.bytes, outcome.received_bytes].map(ByteSize);
             let changes = outcome.changes.as_ref().map_or(String::new(), |changes| {
@@ -216,15 +213,11 @@ impl Run<'_> {
             });
             say!(
                 "{}: {} with {size}{changes}; {received} received",
-                printable(&generation.path.to_string_lossy()),
+                printable_path(&generation.path),
                 files(outcome.files)
             );
         }
-        Ok(if outcome.skipped > 0 {
-            ATTENTION.into()
-        } else {
-            ExitCode::SUCCESS
-        })
+        Ok(attention_if(outcome.skipped > 0))
     }
 
     /// Receives a generation, and resumes on another node if this one stops responding.

@@ -15,7 +15,7 @@ use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::joined_mounts::{JoinedMount, locate};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::Column::{Left, Right};
-use quorumfs_local::output::{complain, print, printable, say, table};
+use quorumfs_local::output::{complain, print, print_json, printable, say, table};
 use quorumfs_proto::InodeNumber;
 use serde::Serialize;
 use serde_json::json;
@@ -63,10 +63,7 @@ pub fn show(path: &str, json: bool) -> anyhow::Result<()> {
     };
     let [versions, deleted] = [found, deleted].map(|list| Vec::from_iter(list.into_iter().map(describe)));
     if json {
-        say!(
-            "{}",
-            json!({"exists": present.is_some(), "versions": versions, "deleted": deleted})
-        );
+        print_json(json!({"exists": present.is_some(), "versions": versions, "deleted": deleted}));
     } else if versions.is_empty() {
         say!("No snapshot contains this path yet.");
     } else {

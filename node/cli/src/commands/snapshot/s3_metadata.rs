@@ -5,7 +5,7 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::ensure;
 use quorumfs_api_client::Node;
 use quorumfs_backup::s3_restore;
-use quorumfs_local::output::say;
+use quorumfs_local::output::{print_json, say};
 use serde_json::json;
 
 use super::S3MetadataArgs;
@@ -35,10 +35,7 @@ pub(super) fn restore(node: &Node, options: &S3MetadataArgs, json: bool) -> anyh
         files.display()
     );
     if json {
-        say!(
-            "{}",
-            json!({"restored": restored, "kept": kept, "failed": failed})
-        );
+        print_json(json!({"restored": restored, "kept": kept, "failed": failed}));
     } else if restored + kept + failed == 0 {
         say!("The backup has no S3 metadata for these files.");
     } else {

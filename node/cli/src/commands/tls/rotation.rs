@@ -16,7 +16,7 @@ use quorumfs_api::identities::{
 use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, users_of};
 use quorumfs_api_client::{Connection, Node, decode};
 use quorumfs_local::local_time;
-use quorumfs_local::output::{complain, confirm, printable, say};
+use quorumfs_local::output::{complain, confirm, print_json, printable, say};
 use quorumfs_runtime::Retry;
 use quorumfs_runtime::tls::certificates_in;
 
@@ -88,9 +88,8 @@ pub fn run(connection: &Connection, wanted: &RotateArgs, json: bool) -> anyhow::
         .map(|since| credentials::to_check(&Node::of(connection)?, since.parse().ok()))
         .transpose()?;
     if json {
-        say!(
-            "{}",
-            serde_json::json!({"fingerprint": rotation.fingerprint, "missed": missed, "to_check": suspects})
+        print_json(
+            serde_json::json!({"fingerprint": rotation.fingerprint, "missed": missed, "to_check": suspects}),
         );
         return Ok(());
     }
