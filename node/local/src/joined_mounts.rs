@@ -5,7 +5,6 @@
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -17,6 +16,7 @@ use serde::Serialize;
 
 use crate::contact::{self, Contact};
 use crate::output::quoted;
+use crate::progress::in_background;
 use crate::settings::{DEFAULT_FILE, Settings};
 
 /// The file in which `join` lists its mounts.
@@ -111,10 +111,7 @@ impl JoinedMount {
     /// remedy.
     pub fn check(&self) -> anyhow::Result<Space> {
         let directory = self.directory.clone();
-        let (sender, reply) = mpsc::channel();
-        std::thread::spawn(move || {
-            let _ = sender.send(contact::ask(&directory));
-        });
+        let reply = in_background(move || contact::ask(&directory));
         let reply = reply.recv_timeout(REPLY_TIMEOUT).map_err(|_| {
             anyhow!(
                 "no response within {} s, so applications wait; check the network, and `quorumfs status` on a node. {SEE_LOG}",

@@ -1,5 +1,6 @@
 //! Waits for work in another process, and draws progress bars if standard error is a terminal.
 
+use std::sync::mpsc;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
@@ -29,4 +30,12 @@ pub fn poll<T>(
         }
         std::thread::sleep(interval);
     }
+}
+
+/// Runs `work`, which may hang, on a thread of its own, so that the caller can limit its wait for the result.
+pub fn in_background<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> mpsc::Receiver<T> {
+    let (sender, result) = mpsc::channel();
+    // The receiver is gone if the caller has stopped waiting.
+    std::thread::spawn(move || drop(sender.send(work())));
+    result
 }

@@ -7,7 +7,6 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::mpsc;
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -17,6 +16,7 @@ use quorumfs_api::nodes::NodeView;
 use quorumfs_api_client::Node;
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::say;
+use quorumfs_local::progress::in_background;
 use quorumfs_local::settings::DEFAULT_FILE;
 use reqwest::Method;
 
@@ -125,11 +125,7 @@ pub fn write_bundle(node: &Node, config: &Path, file: &Path) -> anyhow::Result<(
 /// Returns a program's output, or the reason why there is none. A program that hangs is abandoned: `df`
 /// blocks on an unresponsive mount, where it may not even be killable.
 fn output_of(program: &'static str, arguments: &'static [&'static str]) -> Vec<u8> {
-    let (sender, answer) = mpsc::channel();
-    std::thread::spawn(move || {
-        // The receiver is gone if the command timed out.
-        let _ = sender.send(Command::new(program).args(arguments).output());
-    });
+    let answer = in_background(move || Command::new(program).args(arguments).output());
     match answer.recv_timeout(REPLY_TIMEOUT) {
         Ok(Ok(output)) => [output.stdout, output.stderr].concat(),
         Ok(Err(error)) => format!("{error}\n").into_bytes(),

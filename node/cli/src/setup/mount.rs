@@ -5,7 +5,6 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -13,6 +12,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use quorumfs_client::TokenFile;
 use quorumfs_local::invitation::Pasted;
 use quorumfs_local::joined_mounts::{FSTAB, TOKENS, resolved};
+use quorumfs_local::progress::in_background;
 use quorumfs_local::system::{self, systemctl};
 use quorumfs_local::updatedb;
 use quorumfs_runtime::mount_string::MountString;
@@ -160,14 +160,7 @@ fn mount(directory: &str) -> anyhow::Result<()> {
 /// Waits until the mount has reached its cluster. The root can be opened without it, but not listed.
 fn check_usable(path: &Path) -> anyhow::Result<()> {
     let path = path.to_owned();
-    let (sender, listed) = mpsc::channel();
-    std::thread::spawn(move || {
-        sender.send(
-            fs::read_dir(path)
-                .and_then(|mut entries| entries.next().transpose())
-                .map(drop),
-        )
-    });
+    let listed = in_background(move || fs::read_dir(path)?.next().transpose().map(drop));
     let silent = |_| {
         anyhow!(
             "the cluster has not responded within {} s",

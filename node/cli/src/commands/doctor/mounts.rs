@@ -4,12 +4,12 @@
 
 use std::collections::HashSet;
 use std::path::Path;
-use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use quorumfs_api::load::SYNC_LISTENER_ATTRIBUTE;
 use quorumfs_local::joined_mounts::{FILESYSTEM_TYPE, JoinedMount};
 use quorumfs_local::output::quoted;
+use quorumfs_local::progress::in_background;
 use quorumfs_local::updatedb;
 use quorumfs_runtime::mount_table::{self, Mount};
 
@@ -31,9 +31,7 @@ pub(super) fn check(found: &mut Examination) {
     }
     let replies = Vec::from_iter(writable(&table).into_iter().map(|path| {
         let root = path.to_owned();
-        let (sender, reply) = mpsc::channel();
-        std::thread::spawn(move || sender.send(ignores_sync(&root)));
-        (path, reply)
+        (path, in_background(move || ignores_sync(&root)))
     }));
     let deadline = Instant::now() + REPLY_TIMEOUT;
     for (path, reply) in replies {

@@ -6,7 +6,7 @@
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, Receiver};
+use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -16,6 +16,7 @@ use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::joined_mounts::{FILESYSTEM_TYPE, JoinedMount};
 use quorumfs_local::output::Column::{Left, Right};
 use quorumfs_local::output::{printable, size, table};
+use quorumfs_local::progress::in_background;
 use quorumfs_proto::limits::XATTR_VALUE_BYTES_MAX;
 use quorumfs_runtime::mount_table;
 use rustix::io::Errno;
@@ -110,9 +111,7 @@ impl Watcher {
     fn read_all(&mut self) -> Vec<anyhow::Result<Activity>> {
         for mount in self.0.iter_mut().filter(|mount| mount.reading.is_none()) {
             let directory = mount.directory.clone();
-            let (sender, reply) = mpsc::channel();
-            std::thread::spawn(move || drop(sender.send(read(&directory))));
-            mount.reading = Some(reply);
+            mount.reading = Some(in_background(move || read(&directory)));
         }
         let deadline = Instant::now() + REPLY_TIMEOUT;
         let result = |mount: &mut WatchedMount| {
