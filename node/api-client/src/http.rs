@@ -77,6 +77,14 @@ pub fn has_error_code(error: &anyhow::Error, code: &str) -> bool {
     error_code(error) == Some(code)
 }
 
+/// Turns the error with `code` into `None`.
+pub fn unless<T>(code: &str, result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+    match result {
+        Err(error) if has_error_code(&error, code) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 /// A request was sent but got no response, so it may or may not have taken effect.
 #[derive(Debug, derive_more::Display)]
 pub struct NoResponse(String);
@@ -354,6 +362,11 @@ impl Node {
     /// Sends a DELETE request.
     pub fn delete(&self, path: &str) -> anyhow::Result<()> {
         self.send(&Method::DELETE, path).map(drop)
+    }
+
+    /// Like [`Node::delete`], but the error with the code `missing` counts as success.
+    pub fn delete_unless(&self, missing: &str, path: &str) -> anyhow::Result<()> {
+        unless(missing, self.delete(path)).map(drop)
     }
 
     /// Like [`Node::send`], but lets `complete` add headers or a body.

@@ -21,4 +21,5 @@ pub mod tokens;
 pub use connection::{Connection, Identity};
 pub use http::{
     NoResponse, Node, decode, encoded, error_code, has_error_code, is_loopback, json_of, present, token_id,
+    unless,
 };

@@ -6,7 +6,7 @@ use quorumfs_api::access::{CredentialView, TokenView};
 use quorumfs_api::identities::{CertificateView, InvitationView};
 use quorumfs_api::membership::MembershipView;
 use quorumfs_api::status::StatusReport;
-use quorumfs_api_client::{Node, has_error_code};
+use quorumfs_api_client::{Node, unless};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::{complain, operands, printable};
 
@@ -62,10 +62,7 @@ pub fn short_key(key: &str) -> &str {
 
 /// Gets a list that a cluster without TLS does not have.
 pub fn optional_list<T: serde::de::DeserializeOwned>(node: &Node, path: &str) -> anyhow::Result<Vec<T>> {
-    match node.get(path) {
-        Err(error) if has_error_code(&error, "no_authority") => Ok(Vec::new()),
-        found => found,
-    }
+    Ok(unless("no_authority", node.get(path))?.unwrap_or_default())
 }
 
 /// Describes what the token permits, such as `write /projects as 1000:1000`.

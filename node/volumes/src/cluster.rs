@@ -12,7 +12,7 @@ use quorumfs_api::access::{MountView, NewToken, Scope, TokenRequest, TokenView};
 use quorumfs_api::files::{QuotaRequest, QuotaView};
 use quorumfs_api::identities::AuthorityView;
 use quorumfs_api::membership::MembershipView;
-use quorumfs_api_client::{Node, decode, encoded, files, has_error_code, tokens};
+use quorumfs_api_client::{Node, decode, encoded, files, tokens, unless};
 use quorumfs_local::output::complain;
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::tls::certificates_in;
@@ -180,19 +180,8 @@ impl Cluster {
     }
 
     pub fn revoke(&self, token: &TokenView) -> anyhow::Result<()> {
-        unless(
-            "no_such_token",
-            self.node.delete(&format!("/tokens/{}", token.id)),
-        )
-        .map(drop)
-    }
-}
-
-/// Turns the error response with this code into `None`.
-pub fn unless<T>(code: &str, result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
-    match result {
-        Err(error) if has_error_code(&error, code) => Ok(None),
-        result => result.map(Some),
+        let path = format!("/tokens/{}", token.id);
+        self.node.delete_unless("no_such_token", &path)
     }
 }
 

@@ -17,7 +17,9 @@ use quorumfs_api::identities::{
     AuthorityView, InvitationRequest, InvitationView, InvitedNode, NewInvitation,
 };
 use quorumfs_api::status::StatusReport;
-use quorumfs_api_client::{Connection, Node, decode, encoded, files, has_error_code, present, tokens};
+use quorumfs_api_client::{
+    Connection, Node, decode, encoded, files, has_error_code, present, tokens, unless,
+};
 use quorumfs_local::invitation::{Credentials, NodeString, WORKER_PREFIX};
 use quorumfs_local::output::{complain, print, print_json, say, text_table};
 use quorumfs_local::settings::CA_DIRECTORY;
@@ -234,10 +236,7 @@ fn revoke(node: &Node, which: &str) -> anyhow::Result<()> {
 
 /// Returns the state of the CA, unless the cluster has no TLS.
 fn authority(node: &Node) -> anyhow::Result<Option<AuthorityView>> {
-    match node.get("/authority") {
-        Err(error) if has_error_code(&error, "no_authority") => Ok(None),
-        found => found.map(Some),
-    }
+    unless("no_authority", node.get("/authority"))
 }
 
 pub fn cluster_has_key(node: &Node) -> anyhow::Result<bool> {

@@ -295,10 +295,8 @@ fn revoke_tokens(node: &Node, tokens: &[TokenView]) -> Vec<String> {
             "backup" => format!("/backups/{}", encoded(&token.name)),
             _ => format!("/tokens/{}", token.id),
         };
-        match node.delete(&path) {
-            Err(error) if has_error_code(&error, "no_such_token") => Ok(()),
-            done => done.with_context(|| format!("cannot revoke {}", credentials::of_token(token).text)),
-        }
+        node.delete_unless("no_such_token", &path)
+            .with_context(|| format!("cannot revoke {}", credentials::of_token(token).text))
     };
     let mut failures = Vec::new();
     for some in tokens.chunks(PARALLEL_MAX) {

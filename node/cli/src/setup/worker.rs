@@ -114,12 +114,8 @@ fn id_of(token: &str) -> &str {
 
 fn revoke(node: &Node, token: &str) -> anyhow::Result<()> {
     let id = id_of(token);
-    match node.delete(&format!("/tokens/{id}")) {
-        Err(error) if has_error_code(&error, "no_such_token") => Ok(()),
-        revoked => revoked.with_context(|| {
-            format!("cannot revoke the token {id}; run `quorumfs token revoke {id}` on a node")
-        }),
-    }
+    node.delete_unless("no_such_token", &format!("/tokens/{id}"))
+        .with_context(|| format!("cannot revoke the token {id}; run `quorumfs token revoke {id}` on a node"))
 }
 
 /// Returns the valid token of another worker with this machine's host name, by which volumes know a worker.

@@ -10,14 +10,14 @@
 
 use anyhow::{bail, ensure};
 use quorumfs_api::machines::VOLUME_TOKEN;
-use quorumfs_api_client::encoded;
 use quorumfs_api_client::files::ATTACHMENTS;
+use quorumfs_api_client::{encoded, unless};
 use tonic::Status;
 
 use super::drafts::Drafts;
 use super::ids::{VolumeId, digest};
 use super::store::{exclude_attachments, names_in};
-use crate::cluster::{Cluster, unless};
+use crate::cluster::Cluster;
 
 const ON: &str = "on-";
 const LEAVING: &str = "leaving-";
@@ -116,10 +116,8 @@ impl Attachment<'_> {
     /// Only empty directories are removed, so a late repetition cannot remove the record of a successor.
     fn finish_detach(&self, leaving: Option<&str>) -> anyhow::Result<()> {
         let remove = |path: String| {
-            unless(
-                "not_found",
-                self.cluster.node.delete(&format!("/upload/{}", encoded(path))),
-            )
+            let url = format!("/upload/{}", encoded(path));
+            self.cluster.node.delete_unless("not_found", &url)
         };
         if let Some(worker) = leaving {
             self.revoke(Some(worker))?;

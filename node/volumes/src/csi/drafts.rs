@@ -28,7 +28,7 @@ use tonic::Status;
 use super::checks::Parameters;
 use super::ids::{FILES, digest};
 use super::store::{exclude_attachments, names_in};
-use crate::cluster::{Cluster, unless};
+use crate::cluster::Cluster;
 use crate::contact::Contact;
 
 const SNAPSHOT_PREFIX: &str = "csi-clone-";
@@ -141,13 +141,8 @@ impl Drafts {
 }
 
 fn delete_snapshot(cluster: &Cluster, draft: &str) -> anyhow::Result<()> {
-    unless(
-        "no_snapshot",
-        cluster
-            .node
-            .delete(&format!("/snapshots/{SNAPSHOT_PREFIX}{draft}")),
-    )
-    .map(drop)
+    let path = format!("/snapshots/{SNAPSHOT_PREFIX}{draft}");
+    cluster.node.delete_unless("no_snapshot", &path)
 }
 
 impl Draft<'_> {

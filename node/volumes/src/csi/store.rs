@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, bail};
 use quorumfs_api::files::{DirectoryQuota, FileEntry};
 use quorumfs_api_client::files::{ATTACHMENTS, EXCLUSIONS, exclusion_of};
-use quorumfs_api_client::{encoded, files};
+use quorumfs_api_client::{encoded, files, unless};
 use quorumfs_local::output::complain;
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::checks::Parameters;
 use super::ids::{FILES, Handle, VOLUMES, VolumeId};
-use crate::cluster::{Cluster, unless};
+use crate::cluster::Cluster;
 use crate::request::VolumeName;
 
 const DESCRIPTION: &str = "description.json";

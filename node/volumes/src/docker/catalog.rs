@@ -10,7 +10,7 @@ use anyhow::{anyhow, bail, ensure};
 use quorumfs_api::access::TokenView;
 use quorumfs_api::files::FileEntry;
 use quorumfs_api::machines::{VOLUME_TOKEN, named_after};
-use quorumfs_api_client::{encoded, files};
+use quorumfs_api_client::{encoded, files, unless};
 use quorumfs_local::output::operands;
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::this_machine::host_name;
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use super::known::Names;
 use super::single::{Single, name_mark};
-use crate::cluster::{Cluster, SESSION_TIMEOUT, retry, unless};
+use crate::cluster::{Cluster, SESSION_TIMEOUT, retry};
 use crate::csi::attachments::token_suffix;
 use crate::csi::checks::Parameters;
 use crate::csi::drafts::Drafts;
