@@ -433,8 +433,7 @@ impl Plugin {
 
     fn unmount(self: &Arc<Self>, request: &Request) -> anyhow::Result<()> {
         let name = &request.name;
-        self.host
-            .change_users(name, |users| users.retain(|user| *user != request.user))?;
+        self.host.set_user(name, &request.user, false)?;
         if self.host.unmount_if_unused(name)? == Unmount::Committing {
             complain!("the volume {name} stays mounted until the cluster has committed its changes");
         }

@@ -26,6 +26,7 @@ use quorumfs_api_client::token_id;
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::output::complain;
 use quorumfs_local::programs::{mount_program, outside_service, run, run_within};
+use quorumfs_local::system;
 use quorumfs_runtime::atomic_file::{self, Flush, ORDINARY, PRIVATE};
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::mount_table::{self, Mount};
@@ -109,9 +110,7 @@ impl Host {
 
     /// Returns the volume's mount, if any. Never waits for the cluster.
     pub fn mounted(&self, name: &VolumeName) -> anyhow::Result<Option<Mount>> {
-        let path = self.path(name, MOUNT_POINT);
-        let mounts = mount_table::read().context("cannot read the mount table")?;
-        Ok(mounts.into_iter().rfind(|mount| mount.path == path))
+        mounted_on(&self.path(name, MOUNT_POINT))
     }
 
     pub fn condition(&self, mount: &Mount) -> Condition {
@@ -245,20 +244,18 @@ impl Host {
         Ok(())
     }
 
-    /// Changes the list of users of a mounted volume.
-    pub fn change_users(
-        &self,
-        name: &VolumeName,
-        change: impl FnOnce(&mut BTreeSet<String>),
-    ) -> anyhow::Result<()> {
-        let before = self.users(name)?;
-        let mut users = before.clone();
-        change(&mut users);
-        if users == before {
-            Ok(())
+    /// Records whether `user` uses the volume.
+    pub fn set_user(&self, name: &VolumeName, user: &str, is_using: bool) -> anyhow::Result<()> {
+        let mut users = self.users(name)?;
+        let is_changed = if is_using {
+            users.insert(user.into())
         } else {
-            self.save_users(name, &users)
+            users.remove(user)
+        };
+        if is_changed {
+            self.save_users(name, &users)?;
         }
+        Ok(())
     }
 
     /// Commits all changes and unmounts, unless the volume has users.
@@ -312,13 +309,13 @@ impl Host {
     }
 
     pub fn forget_mount_string(&self, name: &VolumeName) -> anyhow::Result<()> {
-        remove(&self.durable_file(TOKENS, name))
+        system::remove(&self.durable_file(TOKENS, name))
     }
 
     /// Removes the files of a volume that this machine no longer uses.
     pub fn forget(&self, name: &VolumeName) -> anyhow::Result<()> {
         self.forget_mount_string(name)?;
-        remove(&self.durable_file(IDENTITIES, name))
+        system::remove(&self.durable_file(IDENTITIES, name))
     }
 
     /// The source in the mount table, by which bind mounts are recognized after their mount has left the
@@ -407,12 +404,6 @@ fn names_in(directory: &Path) -> Vec<VolumeName> {
         .collect()
 }
 
-fn remove(file: &Path) -> anyhow::Result<()> {
-    if_exists(fs::remove_file(file))
-        .map(drop)
-        .or_cannot("remove", file)
-}
-
 /// Returns the `state` directory, or its counterpart in /var/lib if a reboot empties it.
 pub fn durable_location(state: &Path) -> PathBuf {
     let volatile = state
@@ -441,4 +432,10 @@ pub fn check_state(state: &Path) -> anyhow::Result<()> {
         "--state becomes part of a mount option, so it must be UTF-8 without commas"
     );
     Ok(())
+}
+
+/// Returns the topmost mount on `path`. Never waits for the cluster.
+pub fn mounted_on(path: &Path) -> anyhow::Result<Option<Mount>> {
+    let mounts = mount_table::read().context("cannot read the mount table")?;
+    Ok(mounts.into_iter().rfind(|mount| mount.path == path))
 }

@@ -34,11 +34,15 @@ pub fn token_suffix(id: &VolumeId) -> String {
 }
 
 pub struct Attachment<'a> {
-    pub cluster: &'a Cluster,
-    pub id: &'a VolumeId,
+    cluster: &'a Cluster,
+    id: &'a VolumeId,
 }
 
-impl Attachment<'_> {
+impl<'a> Attachment<'a> {
+    pub fn of(cluster: &'a Cluster, id: &'a VolumeId) -> Attachment<'a> {
+        Attachment { cluster, id }
+    }
+
     fn path(&self) -> String {
         format!("{ATTACHMENTS}/{}", self.id.key())
     }

@@ -157,11 +157,7 @@ impl Controller {
             }
             Ok(())
         })?;
-        Attachment {
-            cluster: &cluster,
-            id: &id,
-        }
-        .detach(None)?;
+        Attachment::of(&cluster, &id).detach(None)?;
         if exists {
             cluster.remove_tree(&format!("{VOLUMES}/{}", handle.name))?;
         }
@@ -245,11 +241,7 @@ impl Controller {
         // In this mode, the record names the writer, and the other workers read.
         if access.mode != Mode::MultiNodeSingleWriter {
             let drafts = access.is_single_node().then_some(&*self.drafts);
-            Attachment {
-                cluster: &cluster,
-                id: &id,
-            }
-            .attach(worker, drafts)?;
+            Attachment::of(&cluster, &id).attach(worker, drafts)?;
         }
         Ok(Empty {})
     }
@@ -260,11 +252,7 @@ impl Controller {
             let _turn = take(&turn)?;
             let cluster = self.cluster()?;
             let worker = Some(request.node_id.as_str()).filter(|worker| !worker.is_empty());
-            Attachment {
-                cluster: &cluster,
-                id: &id,
-            }
-            .detach(worker)?;
+            Attachment::of(&cluster, &id).detach(worker)?;
         }
         Ok(Empty {})
     }

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{bail, ensure};
 use nix::NixPath as _;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -25,7 +25,7 @@ use quorumfs_csi::*;
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::joined_mounts::FILESYSTEM_TYPE;
 use quorumfs_local::output::complain;
-use quorumfs_runtime::mount_table::{self, Mount};
+use quorumfs_runtime::mount_table::Mount;
 use tonic::Status;
 
 use super::attachments::{Attachment, token_name};
@@ -35,7 +35,7 @@ use super::ids::VolumeId;
 use super::store;
 use crate::cluster::QUORUM_TIMEOUT;
 use crate::contact::Contact;
-use crate::host::{Host, Unmount};
+use crate::host::{Host, Unmount, mounted_on};
 use crate::probes::Condition;
 
 /// The prefixes of the two kinds of paths in a volume's list of users. A target is listed once it is
@@ -99,11 +99,7 @@ impl Worker {
                 top
             };
             if access.is_single_node()
-                && let Err(error) = (Attachment {
-                    cluster: &cluster,
-                    id,
-                })
-                .require(&self.name)
+                && let Err(error) = Attachment::of(&cluster, id).require(&self.name)
             {
                 // No mount gets the token, so it does no harm if this fails.
                 let _ = cluster.revoke_where(|other, is_used| other.name == token && !is_used);
@@ -148,8 +144,7 @@ impl Worker {
         let key = volume_id(&request.volume_id)?.key();
         let turn = self.host.turns.of(&key);
         let _turn = take(&turn)?;
-        self.host
-            .change_users(&key, |users| users.retain(|user| *user != staging))?;
+        self.host.set_user(&key, &staging, false)?;
         if self.host.users(&key)?.iter().any(|user| user.starts_with(STAGED)) {
             return Ok(Empty {});
         }
@@ -183,11 +178,7 @@ impl Worker {
         if access.mode == Mode::MultiNodeSingleWriter && !is_read_only && !is_repeated {
             let cluster = self.contact.connect(QUORUM_TIMEOUT)?;
             store::require(&cluster, &id)?;
-            Attachment {
-                cluster: &cluster,
-                id: &id,
-            }
-            .attach(&self.name, Some(&self.drafts))?;
+            Attachment::of(&cluster, &id).attach(&self.name, Some(&self.drafts))?;
         }
         let source = self.acquire(&id, &request.staging_target_path, &access, is_repeated)?;
         let user = format!("{PUBLISHED}{}", target.display());
@@ -216,8 +207,7 @@ impl Worker {
                 );
             }
         }
-        self.host
-            .change_users(&key, |users| users.retain(|other| *other != user))?;
+        self.host.set_user(&key, &user, false)?;
         if let Some(group) = access.group
             && access.is_single_node()
             && !is_read_only
@@ -228,9 +218,7 @@ impl Worker {
         let attributes = (u64::from(is_read_only) * libc::MOUNT_ATTR_RDONLY)
             | (u64::from(access.is_noexec) * libc::MOUNT_ATTR_NOEXEC);
         bind(&source, &target, attributes)?;
-        self.host
-            .change_users(&key, |users| users.extend([user]))
-            .map(|()| Empty {})
+        self.host.set_user(&key, &user, true).map(|()| Empty {})
     }
 
     pub fn unpublish(&self, request: &PathRequest) -> anyhow::Result<Empty> {
@@ -242,9 +230,7 @@ impl Worker {
             unbind(&target)?;
         }
         let user = format!("{PUBLISHED}{}", target.display());
-        self.host
-            .change_users(&key, |users| users.retain(|other| *other != user))
-            .map(|()| Empty {})
+        self.host.set_user(&key, &user, false).map(|()| Empty {})
     }
 
     pub fn statistics(&self, request: &PathRequest) -> anyhow::Result<VolumeStats> {
@@ -350,11 +336,6 @@ fn resolved(path: &str) -> anyhow::Result<PathBuf> {
     };
     let found = if_exists(parent.canonicalize()).or_cannot("resolve", parent)?;
     Ok(found.map_or_else(|| path.into(), |parent| parent.join(name)))
-}
-
-fn mounted_on(path: &Path) -> anyhow::Result<Option<Mount>> {
-    let mounts = mount_table::read().context("cannot read the mount table")?;
-    Ok(mounts.into_iter().rfind(|mount| mount.path == path))
 }
 
 /// Binds `source` to `target`, with the further flags `MOUNT_ATTR_…`.

@@ -179,14 +179,7 @@ pub fn start_deferred(name: &VolumeName) {
         if programs::find(&engine.to_string()).is_none() {
             continue;
         }
-        let listed = engine.run(&[
-            "ps",
-            "--all",
-            "--quiet",
-            "--no-trunc",
-            "--filter",
-            &format!("volume={name}"),
-        ]);
+        let listed = engine.containers_of(name, &["--all"]);
         let listed = listed.inspect_err(|error| complain!("{error:#}"));
         for id in listed.unwrap_or_default().split_whitespace() {
             if let Err(error) = engine.start_if_deferred(id) {
@@ -197,6 +190,12 @@ pub fn start_deferred(name: &VolumeName) {
 }
 
 impl Engine {
+    /// Returns the IDs of the volume's containers that `ps` lists with `options`, one on each line.
+    fn containers_of(self, name: &VolumeName, options: &[&str]) -> anyhow::Result<String> {
+        let filter = format!("volume={name}");
+        self.run(&[&["ps"], options, &["--quiet", "--no-trunc", "--filter", &filter]].concat())
+    }
+
     fn start_if_deferred(self, id: &str) -> anyhow::Result<()> {
         let format = "{{.State.Running}} {{.HostConfig.RestartPolicy.Name}} {{.State.Error}}";
         let facts = self.run(&["inspect", "--format", format, id])?;
@@ -230,13 +229,7 @@ impl Engine {
         if binds.is_empty() || programs::find(&self.to_string()).is_none() {
             return Ok(affected);
         }
-        let listed = self.run(&[
-            "ps",
-            "--quiet",
-            "--no-trunc",
-            "--filter",
-            &format!("volume={name}"),
-        ])?;
+        let listed = self.containers_of(name, &[])?;
         for id in listed.split_whitespace() {
             let facts = self.run(&[
                 "inspect",

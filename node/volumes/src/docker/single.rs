@@ -51,10 +51,7 @@ impl<'a> Single<'a> {
     }
 
     fn attachment(&self) -> Attachment<'_> {
-        Attachment {
-            cluster: self.cluster,
-            id: &self.id,
-        }
+        Attachment::of(self.cluster, &self.id)
     }
 
     pub fn is_marked(&self) -> anyhow::Result<bool> {
