@@ -18,6 +18,14 @@ pub struct Timestamp {
 }
 
 impl Timestamp {
+    /// Returns the time a whole number of `seconds` after 1970.
+    pub fn from_seconds(seconds: i64) -> Timestamp {
+        Timestamp {
+            seconds,
+            nanoseconds: 0,
+        }
+    }
+
     /// Returns the time `nanoseconds` after this one.
     #[must_use]
     pub fn plus_nanoseconds(self, nanoseconds: u32) -> Timestamp {

@@ -105,3 +105,14 @@ pub struct Identity {
     #[arg(long, global = true, env = "QUORUMFS_TLS_KEY", value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
 }
+
+impl Identity {
+    /// Returns the identity of a machine that has a token, and the certificates of the CA if there is one.
+    pub fn of_token(token: String, authority: Option<String>) -> Identity {
+        Identity {
+            token: Some(token),
+            authority,
+            ..Identity::default()
+        }
+    }
+}

@@ -30,6 +30,15 @@ impl Retention {
         keep_monthly: 12,
     };
 
+    /// Returns the policy that keeps only this many of the newest generations.
+    pub fn newest(keep: u32) -> Retention {
+        Retention {
+            keep,
+            keep_weekly: 0,
+            keep_monthly: 0,
+        }
+    }
+
     /// Returns whether each generation stays, given the times of their snapshots in the order of arrival.
     pub(super) fn keeps(&self, times: &[Timestamp]) -> Vec<bool> {
         let newest = times.len().saturating_sub(self.keep.max(1) as usize);

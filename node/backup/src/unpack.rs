@@ -428,10 +428,7 @@ fn details_of(member: &mut Entry<'_, impl Read>) -> anyhow::Result<Details> {
     let mut details = Details {
         mode: header.mode()? & 0o7777,
         owner: (header.uid()?.try_into()?, header.gid()?.try_into()?),
-        mtime: Timestamp {
-            seconds: header.mtime()?.try_into()?,
-            nanoseconds: 0,
-        },
+        mtime: Timestamp::from_seconds(header.mtime()?.try_into()?),
         ..Details::default()
     };
     if matches!(header.entry_type(), EntryType::Char | EntryType::Block) {

@@ -104,7 +104,7 @@ pub struct StoredFile {
 }
 
 /// The totals of a directory tree.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct DirectoryUsage {
     /// The name; empty for the root.
     pub name: String,

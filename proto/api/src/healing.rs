@@ -158,7 +158,7 @@ pub enum ReplicaState {
 }
 
 /// The verification results of one node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = NodeVerdict)]
 pub struct NodeResult {
     /// Slot of the node.

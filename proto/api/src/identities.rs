@@ -175,7 +175,7 @@ pub struct NewCertificate {
 }
 
 /// A certificate that the cluster has issued or accepted, the key of a member, or a revoked key.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct CertificateView {
     /// The SHA-256 of the public key, in hexadecimal.
     pub key: String,
@@ -212,7 +212,7 @@ pub struct RevokeRequest {
 
 /// A request to shut out a stolen machine. It may be repeated. The machine's tokens must be revoked
 /// separately.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TheftRequest {
     /// The machine's name, under which the theft is listed.

@@ -69,7 +69,7 @@ pub struct ReplicasRequest {
 }
 
 /// The members to remove.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveRequest {
     /// The IDs of the nodes.

@@ -28,11 +28,7 @@ pub fn knows_cluster(connection: &Connection) -> bool {
 /// Returns a node that has a leader, and its description of the job. Updates the addresses and CAs in `job`.
 pub fn connect(job: &mut LocalJob) -> anyhow::Result<(Node, BackupContact)> {
     let access = &mut job.access;
-    let identity = Identity {
-        token: Some(access.token.clone()),
-        authority: access.certificates.clone(),
-        ..Identity::default()
-    };
+    let identity = Identity::of_token(access.token.clone(), access.certificates.clone());
     let is_local = access.addresses.iter().any(|address| is_loopback(address));
     let nodes = Node::new(&access.addresses, &identity, is_local)?;
     let secrets = [job.contact_secret.as_str(), &job.next_contact_secret];

@@ -146,11 +146,7 @@ pub struct KeepArgs {
 
 impl KeepArgs {
     fn applied_to(&self, known: Retention) -> Retention {
-        let base = self.keep.map_or(known, |keep| Retention {
-            keep,
-            keep_weekly: 0,
-            keep_monthly: 0,
-        });
+        let base = self.keep.map_or(known, Retention::newest);
         Retention {
             keep: base.keep,
             keep_weekly: self.keep_weekly.unwrap_or(base.keep_weekly),

@@ -320,8 +320,7 @@ fn remove_member(wanted: &LeaveArgs) -> anyhow::Result<bool> {
                 );
                 let request = RemoveRequest {
                     slots: [slot].into(),
-                    cancel: false,
-                    accept_loss: false,
+                    ..RemoveRequest::default()
                 };
                 match peer.post("/membership/remove", &request) {
                     Ok(response) => {

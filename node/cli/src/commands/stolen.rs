@@ -120,10 +120,8 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
         for name in plan.machines.iter().filter_map(|own| own.id.clone()) {
             let by_id = TheftRequest {
                 name,
-                slot: None,
-                keys: Vec::new(),
-                node: false,
                 stolen_unix_s,
+                ..TheftRequest::default()
             };
             // This only helps a repetition, and the other requests report any lasting cause.
             let _ = node.post("/thefts", &by_id);
@@ -316,8 +314,7 @@ fn revoke_tokens(node: &Node, tokens: &[TokenView]) -> Vec<String> {
 fn remove(node: &Node, slot: u16) -> Option<String> {
     let request = RemoveRequest {
         slots: [slot].into(),
-        cancel: false,
-        accept_loss: false,
+        ..RemoveRequest::default()
     };
     match node
         .post("/membership/remove", &request)

@@ -61,11 +61,8 @@ impl Record<'_> {
             self.invitation,
             Key::TokenDigest(digest.into()),
         ))?;
-        let identity = Identity {
-            token: Some(format!("qfs_{:016x}_{secret}", reply.token_id)),
-            authority: Some(reply.authority),
-            ..Identity::default()
-        };
+        let token = format!("qfs_{:016x}_{secret}", reply.token_id);
+        let identity = Identity::of_token(token, Some(reply.authority));
         Ok((reply.http_addresses, identity))
     }
 

@@ -80,11 +80,7 @@ pub fn join(invitation: &Invitation) -> anyhow::Result<String> {
 /// Like [`join`], for a long invitation.
 pub fn join_long(invitation: &WorkerString) -> anyhow::Result<String> {
     let addresses = &invitation.addresses;
-    let identity = |token: String| Identity {
-        token: Some(token),
-        authority: invitation.certificates.clone(),
-        ..Identity::default()
-    };
+    let identity = |token| Identity::of_token(token, invitation.certificates.clone());
     let redeem = || {
         let node = connect(addresses, &identity(invitation.token.clone()))?;
         match create_token(&node, format!("{WORKER_TOKEN}{}", invitation.name), None) {

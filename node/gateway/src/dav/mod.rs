@@ -162,10 +162,7 @@ impl Call {
         let value = self.headers.get(MTIME)?.to_str().ok()?;
         let seconds: f64 = value.trim().parse().ok()?;
         // Most clients do not preserve fractions of a second anyway.
-        (seconds.is_finite() && seconds.abs() < 1e12).then(|| Timestamp {
-            seconds: seconds.floor() as i64,
-            nanoseconds: 0,
-        })
+        (seconds.is_finite() && seconds.abs() < 1e12).then(|| Timestamp::from_seconds(seconds.floor() as i64))
     }
 
     /// Returns a header's value. Fails with 400 if it is not UTF-8.

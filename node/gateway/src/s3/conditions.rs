@@ -40,12 +40,9 @@ fn tags(list: &[u8]) -> Vec<String> {
 fn standard_date(value: &HeaderValue) -> Option<HeaderValue> {
     let date = jiff::fmt::rfc2822::parse(value.to_str().ok()?).ok()?;
     let seconds = date.timestamp().as_second();
-    times::http_date(Timestamp {
-        seconds,
-        nanoseconds: 0,
-    })?
-    .try_into()
-    .ok()
+    times::http_date(Timestamp::from_seconds(seconds))?
+        .try_into()
+        .ok()
 }
 
 /// Evaluates the preconditions and the range of a read. The names of their headers begin with `prefix`.

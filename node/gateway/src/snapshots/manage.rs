@@ -265,10 +265,7 @@ fn end_of(lock: &NewSnapshotLock, now: Timestamp) -> Result<Timestamp, ApiError>
             r#"if that is intended, add --allow-long to the command, or "allow_long": true to the request"#,
         ));
     }
-    Ok(Timestamp {
-        seconds,
-        nanoseconds: 0,
-    })
+    Ok(Timestamp::from_seconds(seconds))
 }
 
 /// Locks a snapshot, or extends its lock. Nobody can delete a locked snapshot or shorten its lock.

@@ -3,7 +3,6 @@
 //! Invariant: no response contains a private key.
 
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
 
 use axum::Json;
 use axum::extract::State;
@@ -19,6 +18,7 @@ use quorumfs_metadata::machines::Held;
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
+use quorumfs_proto::Timestamp;
 use quorumfs_runtime::tls::Certificates;
 use quorumfs_runtime::tls::issue::certificate_of_key;
 use utoipa_axum::routes;
@@ -174,7 +174,7 @@ async fn rotate(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json
         stolen_unix_s,
     } = json_body(body, r#"{"action": "begin"}"#)?;
     let (context, tls) = with_tls(&node)?;
-    let stolen_at = stolen_unix_s.map(|seconds| (UNIX_EPOCH + Duration::from_secs(seconds.into())).into());
+    let stolen_at = stolen_unix_s.map(|seconds| Timestamp::from_seconds(seconds.into()));
     if stolen_at.is_some() && !matches!(action, RotationAction::Begin) {
         return Err(invalid("only the action begin takes stolen_unix_s"));
     }

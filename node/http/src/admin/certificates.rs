@@ -77,21 +77,17 @@ fn all_certificates(
             name: name.to_string(),
             role: slot.map(|_| "node".to_string()),
             slot,
-            created: None,
-            expires: None,
+
             revoked: identities.revoked.contains_key(&key),
-            created_by: Vec::new(),
+            ..CertificateView::default()
         }
     };
     let of_record = |record: &CertificateRecord| CertificateView {
         role: Some(record.role.clone()),
         created: Some(rfc3339(record.recorded)),
-        expires: rules::user_of(identities, record.key).is_none().then(|| {
-            rfc3339(Timestamp {
-                seconds: record.ends_unix_s,
-                ..Timestamp::default()
-            })
-        }),
+        expires: rules::user_of(identities, record.key)
+            .is_none()
+            .then(|| rfc3339(Timestamp::from_seconds(record.ends_unix_s))),
         created_by: creators(&record.provenance),
         ..of_key(record.key, &record.name)
     };

@@ -1,7 +1,7 @@
 //! `/thefts`: shuts out a stolen machine, by the rules of [`theft`].
 
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
@@ -11,6 +11,7 @@ use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::identities::{Credentials, Identities};
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::json_body;
+use quorumfs_proto::Timestamp;
 use utoipa_axum::routes;
 
 use super::authority::{invalid, not_changed, with_tls};
@@ -80,8 +81,7 @@ async fn report(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json
     let now = context.stamps.now();
     let since = request
         .stolen_unix_s
-        .map(|seconds| UNIX_EPOCH + Duration::from_secs(seconds.into()));
-    let since = since.map(|since| now.min(since.into()));
+        .map(|seconds| now.min(Timestamp::from_seconds(seconds.into())));
     let change = |identities: &mut Identities, credentials: &mut Credentials| {
         // This is a repetition after a lost response, and the secrets may be replaced already.
         if credentials.thefts.get(&request.name) == Some(&now) {

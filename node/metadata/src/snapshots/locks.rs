@@ -19,10 +19,7 @@ impl View {
         let has_ended = clock
             .recorded
             .is_some_and(|recorded| recorded.observed_s >= ends_s);
-        (!has_ended).then(|| Timestamp {
-            seconds: ends_s.saturating_add(clock.skew_s(self.last_stamp())),
-            nanoseconds: 0,
-        })
+        (!has_ended).then(|| Timestamp::from_seconds(ends_s.saturating_add(clock.skew_s(self.last_stamp()))))
     }
 
     /// Returns the snapshot settings.

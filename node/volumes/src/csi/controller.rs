@@ -276,11 +276,9 @@ impl Controller {
             let copied_bytes = copy(&cluster, &draft, &origin.directory)?;
             let description = Description {
                 source: Some(source.clone()),
-                parameters: Parameters::default(),
                 created_s,
                 bytes: origin.bytes.unwrap_or(copied_bytes),
-                claim: None,
-                namespace: None,
+                ..Description::default()
             };
             Ok((draft, description))
         })?;

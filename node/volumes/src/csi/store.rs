@@ -20,7 +20,7 @@ use crate::request::VolumeName;
 const DESCRIPTION: &str = "description.json";
 
 /// What a repeated request is compared with, and what its response needs.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub struct Description {
     /// The ID of the volume or snapshot that was copied.
     pub source: Option<String>,

@@ -19,11 +19,7 @@ pub fn run(store: &Store, wanted: &PruneArgs, json: bool) -> anyhow::Result<Exit
     let names = if wanted.generation.is_empty() {
         destination.expired(wanted.keep.applied_to(job.retention))?
     } else {
-        let mut older = destination.expired(Retention {
-            keep: 1,
-            keep_weekly: 0,
-            keep_monthly: 0,
-        })?;
+        let mut older = destination.expired(Retention::newest(1))?;
         for name in &wanted.generation {
             ensure!(
                 older.contains(name),

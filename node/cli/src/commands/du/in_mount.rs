@@ -65,9 +65,7 @@ pub fn show(path: &str, json: bool) -> anyhow::Result<ExitCode> {
 fn nothing_in(directory: &Path) -> DirectoryUsage {
     DirectoryUsage {
         name: directory.file_name().unwrap_or_default().to_string_lossy().into(),
-        bytes: 0,
-        files: 0,
-        directories: 0,
+        ..DirectoryUsage::default()
     }
 }
 

@@ -209,12 +209,7 @@ fn file_result(
         .iter()
         .map(|member| NodeResult {
             slot: member.id.slot,
-            healthy: 0,
-            corrupt: 0,
-            missing: 0,
-            unknown: 0,
-            repaired: 0,
-            error: None,
+            ..NodeResult::default()
         })
         .collect();
     let (mut not_healthy, mut not_repaired, mut damaged) = (false, false, false);
