@@ -3,14 +3,14 @@
 //! Invariants: the command line overrides the mount string. The token file is first read before the process
 //! moves into the background, so it may be a pipe.
 
-use std::fs::DirBuilder;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context as _;
 use quorumfs_client::{MountToken, TokenFile};
 use quorumfs_proto::Sha256;
+use quorumfs_runtime::directories::{create_private_dirs, state_home};
 use quorumfs_runtime::mount_table;
 use quorumfs_runtime::tls::Certificates;
 
@@ -110,7 +110,7 @@ impl Contact {
                 return None;
             }
         }
-        if let Err(error) = DirBuilder::new().recursive(true).mode(0o700).create(&directory) {
+        if let Err(error) = create_private_dirs(&directory) {
             tracing::warn!(%error, "cannot create {}; the next mount will know only the configured nodes", directory.display());
             return None;
         }
@@ -122,10 +122,5 @@ fn state_directory() -> Option<PathBuf> {
     if nix::unistd::geteuid().is_root() {
         return Some("/var/lib".into());
     }
-    let variable = |name| {
-        std::env::var_os(name)
-            .map(PathBuf::from)
-            .filter(|path| path.is_absolute())
-    };
-    variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")))
+    state_home()
 }

@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use anyhow::Context as _;
 use quorumfs_proto::{MountId, MountOrigin};
-use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
+use quorumfs_runtime::atomic_file::{self, PRIVATE};
 use quorumfs_runtime::this_machine;
 
 /// The identity of a mount, and its origin if this machine has an ID.
@@ -37,12 +37,7 @@ fn read_or_create(path: &Path) -> anyhow::Result<MountId> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let id = random()?;
             path.parent().map_or(Ok(()), fs::create_dir_all)?;
-            atomic_file::replace(
-                path,
-                format!("{id}\n").as_bytes(),
-                PRIVATE,
-                Flush::ContentsAndName,
-            )?;
+            atomic_file::save(path, format!("{id}\n").as_bytes(), PRIVATE)?;
             Ok(id)
         }
         text => text?

@@ -12,7 +12,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -24,6 +24,7 @@ use quick_cache::{DefaultHashBuilder, Lifecycle, Weighter};
 use quorumfs_proto::chunk::block_crcs;
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 use quorumfs_proto::{ChunkId, ChunkRange, SessionId, Sha256};
+use quorumfs_runtime::directories::create_private_dirs;
 use quorumfs_wire::Ticket;
 use tokio::sync::Semaphore;
 
@@ -80,9 +81,8 @@ impl DiskCache {
     /// # Errors
     /// [`ErrorKind::WouldBlock`] if another process uses the directory, or any I/O error.
     pub fn open(folder: &Path, bytes_max: u64) -> io::Result<DiskCache> {
-        let mut builder = fs::DirBuilder::new();
         // The cache holds data that not every user may read.
-        builder.recursive(true).mode(0o700).create(folder)?;
+        create_private_dirs(folder)?;
         let lock = File::create(folder.join("lock"))?;
         let lock = Flock::lock(lock, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| error)?;
         let mut found = find(folder)?;

@@ -3,9 +3,9 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use crate::local::create_private_dirs;
 use anyhow::{Context as _, bail, ensure};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -160,7 +160,7 @@ pub(super) fn lock_plain(dir: &Path) -> anyhow::Result<File> {
         "it is a generation of a backup job, which must not change; choose a new directory";
     ensure!(!is_in_generation(&existing_part(dir)?), IS_GENERATION);
     // Keep other users out: the backup contains setuid programs and device nodes from other machines.
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    create_private_dirs(dir)?;
     let locked = File::open(dir)?;
     locked.try_lock().ok().context(
         "another stream is already being received there, or a restore or verification is reading it",

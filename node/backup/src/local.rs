@@ -7,8 +7,7 @@ use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{
-    DirBuilderExt as _, FileExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _,
-    PermissionsExt as _,
+    FileExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
 };
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -19,6 +18,7 @@ use quorumfs_local::file_errors::if_exists;
 use quorumfs_local::output::printable;
 use quorumfs_local::tree::Directory;
 use quorumfs_proto::FileKind;
+pub(super) use quorumfs_runtime::directories::create_private_dirs;
 use rustix::fs::{CWD, FileType, Mode};
 use rustix::io::Errno;
 
@@ -92,10 +92,6 @@ pub(super) fn sync(directory: &File) -> io::Result<()> {
 /// Closes a file that was written. A network filesystem may report a failed write only now.
 pub(super) fn close(file: File) -> io::Result<()> {
     Ok(nix::unistd::close(file)?)
-}
-
-pub(super) fn create_private_dirs(path: &Path) -> io::Result<()> {
-    fs::DirBuilder::new().recursive(true).mode(S_IRWXU).create(path)
 }
 
 /// Creates a file that must not exist, and that only its owner can read.

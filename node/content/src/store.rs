@@ -8,7 +8,6 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,6 +19,7 @@ use quorumfs_blocks::disk::Disk;
 use quorumfs_proto::limits::BLOCK_BYTES;
 use quorumfs_proto::measure::HistogramSnapshot;
 use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Sha256};
+use quorumfs_runtime::directories::create_private_dirs;
 use quorumfs_runtime::file_reads::{Source, read_from, start_reading};
 
 use super::error::{ContentError, Stopped, cannot};
@@ -34,8 +34,6 @@ use super::scan::{Condition, has_intact_header, open_segment};
 use super::segment::{Segment, drop_cached, parse_file_name};
 use super::writer::{Appended, OpenSegment, SegmentWriter, Space};
 
-/// Only the daemon's user may access the directory: it has the data of all files.
-const DIRECTORY_MODE: u32 = 0o700;
 /// Maximum attempts to read a chunk, which may move during a read if its segment is rewritten.
 const READ_ATTEMPTS_MAX: usize = 3;
 /// Attempts to list a directory before it is quarantined: it may have been unavailable for a moment.
@@ -626,11 +624,7 @@ fn open_and_list(directory: &Path, unlisted: Unlisted) -> Result<(File, Vec<List
 /// Creates the directory if it does not exist, and locks it against other processes.
 fn open_directory(directory: &Path) -> Result<File, ContentError> {
     if !directory.is_dir() {
-        std::fs::DirBuilder::new()
-            .recursive(true)
-            .mode(DIRECTORY_MODE)
-            .create(directory)
-            .map_err(cannot("create", directory))?;
+        create_private_dirs(directory).map_err(cannot("create", directory))?;
         if let Some(parent) = directory.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             File::open(parent)
                 .and_then(|parent| parent.sync_all())

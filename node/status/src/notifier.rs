@@ -345,14 +345,9 @@ fn save_url(data: &Path, url: Option<&str>) -> std::io::Result<()> {
     // If the earlier URL is ever set again, it must not get the messages that are unsent now.
     let _ = std::fs::remove_file(data.join(CLUSTER_FILE));
     match url {
-        Some(url) => atomic_file::replace(
-            &data.join(URL_FILE),
-            url.as_bytes(),
-            PRIVATE,
-            Flush::ContentsAndName,
-        )
-        // The former receiver may no longer be trusted.
-        .inspect_err(|_| drop(std::fs::remove_file(data.join(URL_FILE)))),
+        Some(url) => atomic_file::save(&data.join(URL_FILE), url.as_bytes(), PRIVATE)
+            // The former receiver may no longer be trusted.
+            .inspect_err(|_| drop(std::fs::remove_file(data.join(URL_FILE)))),
         None if data.join(URL_FILE).exists() => std::fs::remove_file(data.join(URL_FILE)),
         None => Ok(()),
     }

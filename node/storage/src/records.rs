@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
+use quorumfs_runtime::atomic_file::{self, PRIVATE};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -87,7 +87,5 @@ pub(super) fn write(directory: &Path, name: &str, value: &impl Serialize) -> io:
         toml::to_string(value).map_err(io::Error::other)?
     );
     let path = directory.join(name);
-    quorumfs_blocks::disk::within_quota(|| {
-        atomic_file::replace(&path, text.as_bytes(), PRIVATE, Flush::ContentsAndName)
-    })
+    quorumfs_blocks::disk::within_quota(|| atomic_file::save(&path, text.as_bytes(), PRIVATE))
 }

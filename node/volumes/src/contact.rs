@@ -20,7 +20,7 @@ use quorumfs_api_client::{Connection, Node, is_loopback};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::output::complain;
 use quorumfs_proto::Sha256;
-use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
+use quorumfs_runtime::atomic_file::{self, PRIVATE};
 use quorumfs_runtime::tls::certificates_in;
 
 use super::cluster::{Cluster, retry};
@@ -160,7 +160,7 @@ impl Contact {
             return true;
         }
         let saved = fs::create_dir_all(&self.location)
-            .and_then(|()| atomic_file::replace(file, text.as_bytes(), PRIVATE, Flush::ContentsAndName));
+            .and_then(|()| atomic_file::save(file, text.as_bytes(), PRIVATE));
         if let Err(error) = &saved
             && !*has_failed
         {

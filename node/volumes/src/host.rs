@@ -158,9 +158,7 @@ impl Host {
             return Ok(());
         }
         fs::create_dir_all(file.with_file_name(""))
-            .and_then(|()| {
-                atomic_file::replace(&file, string.encode().as_bytes(), PRIVATE, Flush::ContentsAndName)
-            })
+            .and_then(|()| atomic_file::save(&file, string.encode().as_bytes(), PRIVATE))
             .or_cannot("write", &file)
     }
 

@@ -36,6 +36,11 @@ pub fn replace(path: &Path, contents: &[u8], mode: u32, flush: Flush) -> io::Res
     finish(file, contents, &draft, path, flush)
 }
 
+/// Like [`replace`], with [`Flush::ContentsAndName`]. Blocking.
+pub fn save(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
+    replace(path, contents, mode, Flush::ContentsAndName)
+}
+
 /// Durably creates or replaces a file in a directory of the administrator, with exactly this mode and group.
 /// Blocking.
 ///

@@ -5,6 +5,7 @@
 
 pub mod atomic_file;
 pub mod attribution;
+pub mod directories;
 pub mod file_reads;
 pub mod invitation;
 pub mod mount_string;

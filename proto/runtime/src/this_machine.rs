@@ -78,11 +78,7 @@ pub fn identified() -> Option<&'static ThisMachine> {
 }
 
 fn users_directory() -> Option<PathBuf> {
-    let directory_in =
-        |variable| Some(PathBuf::from(std::env::var_os(variable)?)).filter(|path| path.is_absolute());
-    let state =
-        directory_in("XDG_STATE_HOME").or_else(|| Some(directory_in("HOME")?.join(".local/state")))?;
-    Some(state.join("quorumfs"))
+    Some(crate::directories::state_home()?.join("quorumfs"))
 }
 
 fn in_directory(directory: &Path) -> Option<ThisMachine> {

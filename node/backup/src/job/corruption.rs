@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 use quorumfs_api::backups::{BackupFinish, CORRUPT_GENERATIONS};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
-use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
+use quorumfs_runtime::atomic_file::{self, PRIVATE};
 
 use super::contact;
 use super::local::{LocalJob, Store};
@@ -46,9 +46,7 @@ impl Corruption {
     pub fn note(&self, generations: &[String]) -> anyhow::Result<()> {
         generations.iter().try_for_each(|name| {
             create_private_dirs(&self.dir)
-                .and_then(|()| {
-                    atomic_file::replace(&self.dir.join(name), b"", PRIVATE, Flush::ContentsAndName)
-                })
+                .and_then(|()| atomic_file::save(&self.dir.join(name), b"", PRIVATE))
                 .or_cannot("write to", &self.dir)
         })
     }

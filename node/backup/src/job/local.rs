@@ -4,19 +4,19 @@
 //! Invariants: no credential is stored with the backup. A job's file is replaced atomically, and only under
 //! its lock.
 
-use std::fs::{self, DirBuilder, File, TryLockError};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use quorumfs_api::backups::is_job_name;
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::temporary_mount;
-use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
+use quorumfs_runtime::atomic_file::{self, PRIVATE};
 use serde::{Deserialize, Serialize};
 
 use super::invitation::JobInvitation;
 use super::schedule::Schedule;
+use crate::local::create_private_dirs;
 use crate::retention::Retention;
 
 const SYSTEM_DIRECTORY: &str = "/var/lib/quorumfs-backup";
@@ -127,8 +127,7 @@ impl Store {
     /// waiting.
     pub fn lock(&self, name: &str) -> anyhow::Result<File> {
         let path = self.directory.join(name);
-        let created = DirBuilder::new().recursive(true).mode(0o700).create(&path);
-        let directory = created
+        let directory = create_private_dirs(&path)
             .and_then(|()| File::open(&path))
             .or_cannot("create", &path)?;
         match directory.try_lock() {
@@ -145,7 +144,7 @@ impl Store {
         if fs::read(&file).is_ok_and(|stored| stored == bytes) {
             return Ok(());
         }
-        atomic_file::replace(&file, &bytes, PRIVATE, Flush::ContentsAndName).or_cannot("write", &file)
+        atomic_file::save(&file, &bytes, PRIVATE).or_cannot("write", &file)
     }
 
     /// Removes the job's directory. The caller holds its lock.

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{bail, ensure};
 use quorumfs_api::backups::BackupContact;
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
-use quorumfs_runtime::atomic_file::{self, Flush, ORDINARY};
+use quorumfs_runtime::atomic_file::{self, ORDINARY};
 use serde::{Deserialize, Serialize};
 
 use super::local::{LocalJob, Store};
@@ -57,13 +57,7 @@ impl Marker {
     /// Creates or replaces the marker in `dir`.
     pub fn write(&self, dir: &Path) -> anyhow::Result<()> {
         let file = dir.join(FILE);
-        atomic_file::replace(
-            &file,
-            &serde_json::to_vec_pretty(self)?,
-            ORDINARY,
-            Flush::ContentsAndName,
-        )
-        .or_cannot("write", &file)
+        atomic_file::save(&file, &serde_json::to_vec_pretty(self)?, ORDINARY).or_cannot("write", &file)
     }
 
     /// Fails unless the job of `contact` backs up what `dir` has held so far.

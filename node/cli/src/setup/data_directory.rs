@@ -1,13 +1,13 @@
 //! Tells whether the local data directory has ever belonged to a cluster. Anything that is not known to be
 //! worthless counts as data.
 
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::settings::{DEFAULT_FILE, Settings};
 use quorumfs_local::system;
+use quorumfs_runtime::directories::create_private_dirs;
 use serde::Deserialize;
 
 pub const DEFAULT: &str = "/var/lib/quorumfs";
@@ -86,11 +86,7 @@ impl DataDirectory {
     /// beside it, and returns that. The node must be stopped. The identity moves last, for a repetition.
     pub fn set_aside(&self, incarnation: &str, other: &Path) -> anyhow::Result<PathBuf> {
         let aside = self.0.with_added_extension(format!("left-{incarnation}"));
-        let created = std::fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&aside);
-        created.or_cannot("create", &aside)?;
+        create_private_dirs(&aside).or_cannot("create", &aside)?;
         let mut paths = Vec::from_iter(other.exists().then(|| other.to_path_buf()));
         for entry in std::fs::read_dir(&self.0).or_cannot("list", &self.0)? {
             paths.push(entry?.path());

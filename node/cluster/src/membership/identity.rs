@@ -11,17 +11,18 @@
 //! and `identity.toml.new` do not count as other files.
 
 use std::fs::{File, OpenOptions};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::{AccessFlags, access};
 use parking_lot::Mutex;
 use quorumfs_proto::{Addresses, ClusterId, Member, NodeId};
-use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
+use quorumfs_runtime::atomic_file::{self, PRIVATE};
+use quorumfs_runtime::directories::create_private_dirs;
 use serde::{Deserialize, Serialize};
 
-use quorumfs_node_storage::private_files::{DIRECTORY_MODE, FILE_MODE, make_private};
+use quorumfs_node_storage::private_files::{FILE_MODE, make_private};
 
 /// The version of the directory's layout, if the node has no further disks.
 const DIRECTORY_VERSION: u32 = 2;
@@ -159,7 +160,7 @@ pub struct DataDirectory {
 impl DataDirectory {
     /// Opens the directory; creates it and its identity if it does not exist or is empty.
     pub fn open(path: &Path, slot: u16) -> Result<DataDirectory, IdentityError> {
-        make_directory(path).map_err(io("create data directory", path))?;
+        create_private_dirs(path).map_err(io("create data directory", path))?;
         let file_path = path.join(IDENTITY_FILE);
         // Check before writing anything, because the directory may belong to another application.
         if !file_path.exists() && has_other_files(path).map_err(io("list", path))? {
@@ -397,7 +398,7 @@ fn read(directory: &Path, slot: u16) -> Result<Identity, IdentityError> {
 /// already.
 fn quarantine(directory: &Path, remains: &Remains) -> Result<(), IdentityError> {
     let to = directory.join(&remains.to);
-    make_directory(&to).map_err(io("create", &to))?;
+    create_private_dirs(&to).map_err(io("create", &to))?;
     for name in &remains.names {
         let from = directory.join(name);
         match std::fs::rename(&from, to.join(name)) {
@@ -413,14 +414,6 @@ fn quarantine(directory: &Path, remains: &Remains) -> Result<(), IdentityError> 
             .map_err(io("flush", changed))?;
     }
     Ok(())
-}
-
-/// Creates a directory, and any missing parents, that only this user can access.
-fn make_directory(path: &Path) -> std::io::Result<()> {
-    std::fs::DirBuilder::new()
-        .recursive(true)
-        .mode(DIRECTORY_MODE)
-        .create(path)
 }
 
 fn write(directory: &Path, identity: &Identity) -> std::io::Result<()> {
@@ -443,9 +436,7 @@ fn write(directory: &Path, identity: &Identity) -> std::io::Result<()> {
     };
     let text = toml::to_string(&file).map_err(std::io::Error::other)?;
     let path = directory.join(IDENTITY_FILE);
-    quorumfs_blocks::disk::within_quota(|| {
-        atomic_file::replace(&path, text.as_bytes(), PRIVATE, Flush::ContentsAndName)
-    })
+    quorumfs_blocks::disk::within_quota(|| atomic_file::save(&path, text.as_bytes(), PRIVATE))
 }
 
 fn entry_of(member: &Member) -> MemberEntry {

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use quorumfs_local::output::complain;
-use quorumfs_runtime::atomic_file::{self, Flush, ORDINARY};
+use quorumfs_runtime::atomic_file::{self, ORDINARY};
 
 use crate::request::VolumeName;
 
@@ -99,11 +99,6 @@ impl KnownVolumes {
     fn save(&self) -> anyhow::Result<()> {
         fs::create_dir_all(&self.location)?;
         let bytes = serde_json::to_vec(&(self.directory, &self.names))?;
-        Ok(atomic_file::replace(
-            &self.location.join(FILE),
-            &bytes,
-            ORDINARY,
-            Flush::ContentsAndName,
-        )?)
+        Ok(atomic_file::save(&self.location.join(FILE), &bytes, ORDINARY)?)
     }
 }

@@ -19,7 +19,7 @@ use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::complain;
 use quorumfs_local::programs::{self, outside_service, run_within};
 use quorumfs_runtime::Backoff;
-use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
+use quorumfs_runtime::atomic_file::{self, PRIVATE};
 use serde::{Deserialize, Serialize};
 
 use super::single::MOVED;
@@ -162,8 +162,7 @@ impl Restarts {
 
     fn save(&self) -> anyhow::Result<()> {
         let bytes = serde_json::to_vec(&self.pending)?;
-        atomic_file::replace(&self.file, &bytes, PRIVATE, Flush::ContentsAndName)
-            .or_cannot("write", &self.file)
+        atomic_file::save(&self.file, &bytes, PRIVATE).or_cannot("write", &self.file)
     }
 }
 

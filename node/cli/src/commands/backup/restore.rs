@@ -4,8 +4,7 @@
 //! Invariant: settings are restored after the files, so that no quota rejects a file and S3 metadata finds
 //! its object.
 
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::fs;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -23,6 +22,7 @@ use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::{complain, operands, print_json, printable_path, say};
 use quorumfs_local::temporary_mount::{TemporaryMount, Watchdog};
 use quorumfs_local::tree::relative;
+use quorumfs_runtime::directories::create_private_dirs;
 use serde_json::json;
 
 use super::RestoreBackupArgs;
@@ -137,11 +137,7 @@ fn into_cluster(
     // A temporary directory could be removed recursively while the cluster is mounted in it.
     let scratch = store.directory.join(format!(".restore-{}", random_text()));
     let copy = || {
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&scratch)
-            .or_cannot("create", &scratch)?;
+        create_private_dirs(&scratch).or_cannot("create", &scratch)?;
         let _watchdog = Watchdog::start(&scratch)?;
         // The backup may have an entry with any fixed name.
         let snapshots_name = format!(".snapshots-{}", random_text());

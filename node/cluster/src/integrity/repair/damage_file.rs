@@ -10,7 +10,7 @@ use std::path::Path;
 use quorumfs_blocks::disk::within_quota;
 use quorumfs_node_storage::ErrorCounts;
 use quorumfs_proto::{ChunkId, codec};
-use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
+use quorumfs_runtime::atomic_file::{self, PRIVATE};
 use serde::{Deserialize, Serialize};
 
 const VERSION: u8 = 1;
@@ -41,7 +41,7 @@ impl Damage {
             };
         }
         let bytes = codec::encode_checked_as(VERSION, self);
-        within_quota(|| atomic_file::replace(path, &bytes, PRIVATE, Flush::ContentsAndName))
+        within_quota(|| atomic_file::save(path, &bytes, PRIVATE))
     }
 }
 
