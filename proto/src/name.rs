@@ -160,6 +160,12 @@ macro_rules! validated_bytes {
 
 validated_bytes!(Name, SymlinkTarget, XattrName);
 
+/// Whether `text` has only ASCII letters, digits and the bytes of `punctuation`.
+pub fn is_plain(text: &str, punctuation: &[u8]) -> bool {
+    text.bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || punctuation.contains(&byte))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -109,7 +109,7 @@ fn with_new_authority(address: &str, token: Option<&str>, secrets: &[&str]) -> O
     let offer = serde_json::from_reader(response.take(AUTHORITY_BYTES_MAX)).ok();
     let offer = offer.filter(|offer| is_authentic(offer, &nonce, secrets))?;
     let identity = Identity::of_token(token?.into(), Some(offer.certificates));
-    Node::new(&[address.to_string()], &identity, is_loopback(address)).ok()
+    Node::new(&[address.to_string()], &identity, false).ok()
 }
 
 fn is_authentic(offer: &BackupAuthority, nonce: &str, secrets: &[&str]) -> bool {

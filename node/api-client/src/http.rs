@@ -186,10 +186,10 @@ impl Node {
         }
         // Bypass proxies for a local node: a proxy would see the token, and cannot reach this machine's
         // loopback addresses.
-        let is_local = is_own || addresses.iter().any(|address| is_loopback(address));
+
         let node = Node {
             for_peers: for_peers.map(Box::new),
-            ..Node::new(&addresses, &identity, is_local)?
+            ..Node::new(&addresses, &identity, is_own)?
         };
         let may_ask_peers = connection.only_reads && connection.node.is_empty() && node.for_peers.is_some();
         let other = may_ask_peers.then(|| node.stand_in(&peers));
@@ -227,7 +227,7 @@ impl Node {
             .dns_resolver(std::sync::Arc::new(Names))
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(None);
-        if is_local {
+        if is_local || addresses.iter().any(|address| is_loopback(address)) {
             client = client.no_proxy();
         }
         if let Some(pem) = &identity.authority {

@@ -48,7 +48,7 @@ pub use connection::Meter;
 pub use description::{interrupted, is_plain_backup, last_received};
 pub use generations::{Destination, Generation, find, generations, newest};
 pub use omissions::{Excluded, Omissions};
-pub use pull::{OtherFilesystem, Outcome, Pull, pull_into, url_of};
+pub use pull::{OtherFilesystem, Outcome, Pull, overview, pull_into, url_of};
 pub use restore::{Cluster, Mode, Restore, Restored, restore_into_cluster, restore_locally};
 pub use retention::Retention;
 pub use settings::restore_settings;

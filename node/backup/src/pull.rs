@@ -123,6 +123,19 @@ pub fn url_of(snapshot: &str) -> String {
     format!("/snapshots/{}", encoded(snapshot).replace('/', "%2F"))
 }
 
+/// Returns the first frame of a snapshot's listing.
+pub fn overview(node: &Node, snapshot: &str) -> anyhow::Result<Overview> {
+    let url = format!("{}/listing", url_of(snapshot));
+    read_overview(&mut Frames::request(node, &Meter::new(None), &url, None)?)
+}
+
+fn read_overview(listing: &mut Frames) -> anyhow::Result<Overview> {
+    let Listed::Overview(overview) = listing.next()? else {
+        bail!("the node's listing has no overview");
+    };
+    serde_json::from_str(&overview).context("cannot parse the node's listing")
+}
+
 impl Listing {
     pub(super) fn begin(node: &Node, pull: &Pull) -> anyhow::Result<Listing> {
         // Otherwise, each request would first wait for the nodes that are down.
@@ -131,10 +144,7 @@ impl Listing {
         let meter = Meter::new(pull.bytes_per_s);
         let url = url_of(&pull.snapshot);
         let mut frames = Frames::request(&node, &meter, &format!("{url}/listing"), None)?;
-        let Listed::Overview(overview) = frames.next()? else {
-            bail!("the node's listing has no overview");
-        };
-        let overview = serde_json::from_str(&overview).context("cannot parse the node's listing")?;
+        let overview = read_overview(&mut frames)?;
         Ok(Listing {
             node,
             meter,

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use quorumfs_api::identities::{AuthorityView, ContactKeyRequest};
 use quorumfs_api::membership::MembershipView;
 use quorumfs_api_client::contact::{first_ready, next_addresses, random_text};
-use quorumfs_api_client::{Connection, Node, is_loopback};
+use quorumfs_api_client::{Connection, Node};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::output::complain;
 use quorumfs_proto::Sha256;
@@ -69,11 +69,7 @@ impl Contact {
         {
             let mut identity = self.connection.identity.clone();
             identity.tls_ca = Some(file);
-            nodes = Node::new(
-                &configured,
-                &identity,
-                configured.iter().any(|address| is_loopback(address)),
-            )?;
+            nodes = Node::new(&configured, &identity, false)?;
         }
         let members = fs::read_to_string(self.members_file()).unwrap_or_default();
         let addresses = members.lines().map(String::from).chain(configured);

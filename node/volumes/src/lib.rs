@@ -171,9 +171,7 @@ fn serve(connection: &'static Connection, options: &Options, directory: &'static
         "serving the volumes in /{directory} on {}",
         options.socket.display()
     );
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+
     let docker = async {
         anyhow::Ok(axum::serve(tokio::net::UnixListener::from_std(listener)?, plugin.router()).await?)
     };
@@ -183,7 +181,7 @@ fn serve(connection: &'static Connection, options: &Options, directory: &'static
             Err(_) => Ok(()),
         }
     };
-    runtime.block_on(async {
+    quorumfs_runtime::block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         tokio::select! {

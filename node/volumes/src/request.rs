@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, bail, ensure};
 use bytesize::ByteSize;
 use quorumfs_api::files::QuotaRequest;
+use quorumfs_proto::name::is_plain;
 use serde::{Deserialize, Serialize};
 
 const NAME_BYTES_MAX: usize = 255;
@@ -22,9 +23,7 @@ impl TryFrom<String> for VolumeName {
     fn try_from(name: String) -> Result<VolumeName, String> {
         if name.len() <= NAME_BYTES_MAX
             && name.starts_with(|first: char| first.is_ascii_alphanumeric())
-            && name
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
+            && is_plain(&name, b"_.-")
         {
             Ok(VolumeName(name))
         } else {

@@ -1,5 +1,6 @@
 //! `/backups`: backup jobs, and the reports of their runs.
 
+use quorumfs_proto::name::is_plain;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -10,11 +11,7 @@ pub const NAME_RULE: &str =
 
 /// Whether `text` follows [`NAME_RULE`].
 pub fn is_job_name(text: &str) -> bool {
-    text.len() <= 32
-        && text.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && text
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    text.len() <= 32 && text.starts_with(|first: char| first.is_ascii_alphanumeric()) && is_plain(text, b"-_")
 }
 
 /// The settings of a new backup job.

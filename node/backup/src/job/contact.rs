@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use quorumfs_api::backups::BackupContact;
-use quorumfs_api_client::{Connection, Identity, Node, contact, decode, error_code, is_loopback, json_of};
+use quorumfs_api_client::{Connection, Identity, Node, contact, decode, error_code, json_of};
 use quorumfs_local::settings::Settings;
 use reqwest::Method;
 use serde::Serialize;
@@ -29,8 +29,7 @@ pub fn knows_cluster(connection: &Connection) -> bool {
 pub fn connect(job: &mut LocalJob) -> anyhow::Result<(Node, BackupContact)> {
     let access = &mut job.access;
     let identity = Identity::of_token(access.token.clone(), access.certificates.clone());
-    let is_local = access.addresses.iter().any(|address| is_loopback(address));
-    let nodes = Node::new(&access.addresses, &identity, is_local)?;
+    let nodes = Node::new(&access.addresses, &identity, false)?;
     let secrets = [job.contact_secret.as_str(), &job.next_contact_secret];
     let (node, found) = contact::reach(&nodes, &secrets, |node| query(node, &access.name))
         .map_err(|problems| anyhow!("cannot reach the backup job '{}': {problems}", access.name))?;

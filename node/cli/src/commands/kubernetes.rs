@@ -7,6 +7,7 @@ use std::path::Path;
 
 use clap::{Args, Subcommand};
 use quorumfs_local::output::print;
+use quorumfs_proto::name::is_plain;
 use quorumfs_volumes::{CSI_SOCKET, DEFAULT_STATE};
 
 const MANIFEST: &str = include_str!("kubernetes/manifest.yaml");
@@ -51,10 +52,7 @@ pub fn run(KubernetesAction::Manifest(options): &KubernetesAction) {
 
 /// Accepts a text that needs no escaping between double quotes in YAML.
 fn plain(text: &str) -> Result<String, &'static str> {
-    let is_plain = text
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || b"/._-:@+ ".contains(&byte));
-    is_plain
+    is_plain(text, b"/._-:@+ ")
         .then(|| text.trim_end_matches('/').into())
         .ok_or("use only letters, digits, spaces and /._-:@+")
 }

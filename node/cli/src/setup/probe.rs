@@ -45,12 +45,11 @@ fn serves_http(host: &str, port: u16) -> bool {
 
 /// Whether one of the certificates of this TLS server passes `test`.
 pub fn presents(host: &str, port: u16, test: impl Fn(&[u8]) -> bool) -> anyhow::Result<bool> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
     let connect =
         async { unverified::connect(host, tokio::net::TcpStream::connect((host, port)).await?).await };
-    let stream = runtime.block_on(async { tokio::time::timeout(TIMEOUT, connect).await })??;
+    let stream = quorumfs_runtime::block_on(async {
+        tokio::time::timeout(TIMEOUT, connect).await?.map_err(Into::into)
+    })?;
     let mut chain = stream.get_ref().1.peer_certificates().into_iter().flatten();
     Ok(chain.any(|certificate| test(certificate)))
 }

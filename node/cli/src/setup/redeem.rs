@@ -13,6 +13,7 @@ use quorumfs_client::enrollment::{self, Key, label_of};
 use quorumfs_local::invitation::{Credentials, NodeString, Pasted};
 use quorumfs_local::system;
 use quorumfs_proto::Sha256;
+use quorumfs_runtime::block_on;
 use quorumfs_runtime::invitation::Invitation;
 use quorumfs_runtime::mount_string::MountString;
 use rcgen::{KeyPair, PublicKeyData as _};
@@ -120,11 +121,4 @@ pub fn node_string(invitation: &Invitation, key: &KeyPair) -> anyhow::Result<Nod
             key: key.serialize_pem(),
         },
     })
-}
-
-fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?
-        .block_on(work)
 }

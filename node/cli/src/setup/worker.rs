@@ -9,12 +9,13 @@ use anyhow::{Context as _, bail, ensure};
 use quorumfs_api::access::{NewToken, TokenRequest, TokenView};
 use quorumfs_api::machines::{MachineView, WORKER_INVITATION, WORKER_TOKEN, users_of};
 use quorumfs_api::membership::MembershipView;
-use quorumfs_api_client::{Identity, Node, decode, has_error_code, is_loopback, tokens};
+use quorumfs_api_client::{Identity, Node, decode, has_error_code, tokens};
 use quorumfs_client::enrollment::label_of;
 use quorumfs_local::invitation::WorkerString;
 use quorumfs_local::programs::mount_program;
 use quorumfs_local::system::{self, systemctl};
 use quorumfs_local::updatedb;
+use quorumfs_proto::name::is_plain;
 use quorumfs_runtime::invitation::Invitation;
 use quorumfs_runtime::this_machine;
 
@@ -100,8 +101,7 @@ pub fn join_long(invitation: &WorkerString) -> anyhow::Result<String> {
 }
 
 fn connect(addresses: &[String], identity: &Identity) -> anyhow::Result<Node> {
-    let is_local = addresses.iter().any(|address| is_loopback(address));
-    Node::new(addresses, identity, is_local)?.first_ready()
+    Node::new(addresses, identity, false)?.first_ready()
 }
 
 fn id_of(token: &str) -> &str {
@@ -148,12 +148,9 @@ fn set_up(
     redeem: impl FnOnce() -> anyhow::Result<(Vec<String>, Identity)>,
     finish: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<String> {
-    let is_plain = |text: &str| {
-        text.bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b".:-_[]".contains(&byte))
-    };
+    let is_safe = |text: &str| is_plain(text, b".:-_[]");
     ensure!(
-        is_plain(id) && addresses.iter().all(|address| is_plain(address)),
+        is_safe(id) && addresses.iter().all(|address| is_safe(address)),
         "the invitation is corrupt; get a new one"
     );
     mount_program()?;

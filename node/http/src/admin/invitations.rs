@@ -20,6 +20,7 @@ use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_proto::Sha256;
+use quorumfs_proto::name::is_plain;
 use quorumfs_runtime::invitation::Invitation;
 use utoipa_axum::routes;
 
@@ -205,11 +206,7 @@ fn seat_of(context: &Context, guest: InvitedNode) -> Result<Seat, ApiError> {
         is_witness: guest.witness,
     };
     let parsed = seat.address.parse::<axum::http::uri::Authority>().ok();
-    let is_host = (1..=HOST_BYTES_MAX).contains(&seat.host().len())
-        && seat
-            .host()
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte));
+    let is_host = (1..=HOST_BYTES_MAX).contains(&seat.host().len()) && is_plain(seat.host(), b"-_.:");
     if !is_host
         || parsed
             .and_then(|parsed| parsed.port_u16())

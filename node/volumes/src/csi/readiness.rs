@@ -134,10 +134,8 @@ pub fn problem_of_plugin(socket: &Path) -> anyhow::Result<Option<String>> {
         let mut client = IdentityClient::connect(format!("unix://{}", socket.display())).await?;
         anyhow::Ok(client.probe(Empty {}).await?)
     };
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    let response = runtime.block_on(async { tokio::time::timeout(2 * TIMEOUT, probe).await })??;
+
+    let response = quorumfs_runtime::block_on(async { tokio::time::timeout(2 * TIMEOUT, probe).await? })?;
     let problem = response
         .metadata()
         .get_bin(PROBLEM)

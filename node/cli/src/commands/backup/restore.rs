@@ -16,7 +16,7 @@ use quorumfs_api_client::contact::random_text;
 use quorumfs_api_client::{Connection, Node, decode};
 use quorumfs_backup::job::local::Store;
 use quorumfs_backup::job::marker::locate;
-use quorumfs_backup::{Cluster, Generation, Mode, Restore, Restored};
+use quorumfs_backup::{Cluster, Generation, Mode, Restore, Restored, overview};
 use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::{complain, operands, print_json, printable_path, say};
@@ -27,7 +27,6 @@ use serde_json::json;
 
 use super::RestoreBackupArgs;
 use super::report::files;
-use super::run::overview;
 
 pub fn run(
     connection: &Connection,

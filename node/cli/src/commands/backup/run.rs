@@ -6,18 +6,15 @@
 //!   cluster can be reached; if not, its alarm notices the silence.
 //! - A run deletes only the generations that the job does not keep, even if the disk is full.
 
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
-use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use bytesize::ByteSize;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use percent_encoding::percent_decode_str;
 use quorumfs_api::backups::{BackupBegin, BackupContact, BackupFinish, BackupJobView};
-use quorumfs_api::transfer::{FRAME_BYTES_MAX, Listed, Overview};
 use quorumfs_api_client::contact::random_text;
 use quorumfs_api_client::files::ATTACHMENTS;
 use quorumfs_api_client::{Node, decode};
@@ -25,13 +22,12 @@ use quorumfs_backup::job::contact;
 use quorumfs_backup::job::corruption::Corruption;
 use quorumfs_backup::job::local::{LocalJob, Running, Store};
 use quorumfs_backup::job::marker::{self, CONSENT, Marker};
-use quorumfs_backup::{Destination, Generation, OtherFilesystem, Outcome, Pull, url_of};
+use quorumfs_backup::{Destination, Generation, OtherFilesystem, Outcome, Pull, overview};
 use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::output::{complain, print_json, printable, printable_path, say};
 use quorumfs_local::temporary_mount::TemporaryMount;
-use quorumfs_proto::codec;
+use quorumfs_proto::name::is_plain;
 use quorumfs_runtime::mount_string::MountString;
-use reqwest::Method;
 use serde_json::json;
 
 use super::report::files;
@@ -39,8 +35,6 @@ use super::{RunJobArgs, RunOptions};
 
 /// Maximum number of nodes from which one run tries to receive.
 const NODES_MAX: usize = 3;
-/// An unattended run must end, so that the next one can begin.
-const OVERVIEW_TIMEOUT: Duration = Duration::from_secs(120);
 
 struct Run<'a> {
     store: &'a Store,
@@ -121,13 +115,9 @@ impl Run<'_> {
         (self.job.contact_secret, self.job.next_contact_secret) = (request.contact_secret, random_text());
         self.store.save(&self.job)?;
         // The name becomes a mount option.
-        let is_plain = |name: &String| {
-            name.bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
-        };
         begun
             .pending
-            .filter(is_plain)
+            .filter(|name| is_plain(name, b"-_."))
             .context("the snapshot of this run was deleted; try again")
     }
 
@@ -291,19 +281,4 @@ impl Run<'_> {
 fn snapshots_of(dir: &Path) -> Vec<String> {
     let entries = dir.join(".snapshots").read_dir().into_iter().flatten();
     Vec::from_iter(entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()))
-}
-
-/// Returns the first frame of a snapshot's listing.
-pub fn overview(node: &Node, snapshot: &str) -> anyhow::Result<Overview> {
-    let url = format!("{}/listing", url_of(snapshot));
-    let mut response = node.send_with(&Method::GET, &url, |request| request.timeout(OVERVIEW_TIMEOUT))?;
-    let mut length = [0; 4];
-    let mut frame = Vec::new();
-    response.read_exact(&mut length)?;
-    let length = u64::from(u32::from_le_bytes(length)).min(FRAME_BYTES_MAX as u64);
-    response.take(length).read_to_end(&mut frame)?;
-    match codec::decode(&frame) {
-        Ok(Listed::Overview(overview)) => Ok(serde_json::from_str(&overview)?),
-        _ => bail!("the node's listing has no overview"),
-    }
 }
