@@ -65,10 +65,7 @@ pub fn next_authority() -> anyhow::Result<Authority> {
 /// Returns the CA that certifies new nodes. An administrator may have replaced the stored one by editing the
 /// nodes' files.
 pub fn issuer(identities: &Identities, own: Option<CertificateFacts>) -> Result<&Authority, IdentityError> {
-    let has_switched = identities
-        .rotation
-        .as_ref()
-        .is_some_and(|rotation| rotation.stage == Stage::Issue);
+    let has_switched = identities.stage() == Some(Stage::Issue);
     match &identities.authority {
         Some(ca) if has_switched || own.is_some_and(|own| own.issuer == Some(ca.fingerprint)) => Ok(ca),
         _ => refuse(

@@ -42,7 +42,7 @@ pub fn participants(context: &Context, identities: &Identities) -> BTreeSet<Node
     let is_shut_out = |node: &NodeId| rules::is_shut_out(identities, *node);
     let mut members = context.member_ids();
     members.retain(|member| !is_shut_out(member));
-    if (identities.rotation.as_ref()).is_some_and(|rotation| rotation.stage == Stage::Withdraw) {
+    if identities.stage() == Some(Stage::Withdraw) {
         members.retain(|member| context.placement.view.silence_of(*member).is_none());
         return members;
     }

@@ -129,7 +129,7 @@ pub(super) fn advance(
     credentials: &mut Credentials,
     members: &BTreeSet<NodeId>,
 ) {
-    let is_retiring = (identities.rotation.as_ref()).is_some_and(|rotation| rotation.stage == Stage::Retire);
+    let is_retiring = identities.stage() == Some(Stage::Retire);
     let is_contained = is_contained(identities, credentials);
     rules::advance(identities, members, is_contained);
     if is_retiring && identities.rotation.is_none() {

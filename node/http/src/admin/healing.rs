@@ -10,6 +10,7 @@ use quorumfs_api::errors;
 use quorumfs_api::healing::{
     AuditReport, FileResult, RecoveryStatus, RepairStatus, SyncReport, VerifyRequest,
 };
+use quorumfs_metadata::Failure;
 use quorumfs_proto::{FsError, Name};
 use utoipa_axum::routes;
 
@@ -103,14 +104,13 @@ async fn verify(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json
         .verify_file(path, &request.file_path, request.from)
         .await;
     verified.map(Json).map_err(|error| match error {
-        VerifyError::Rejected(FsError::NotFound | FsError::Stale) => {
+        VerifyError::Metadata(Failure::Rejected(FsError::NotFound | FsError::Stale)) => {
             ErrorCode::NotFound.because(format!("'{}' does not exist", request.file_path))
         }
-        VerifyError::Rejected(FsError::InvalidArgument) => {
+        VerifyError::Metadata(Failure::Rejected(FsError::InvalidArgument)) => {
             ErrorCode::NotAFile.because(format!("'{}' is not a regular file", request.file_path))
         }
-        VerifyError::Rejected(verdict) => verdict.into(),
-        VerifyError::Fault(fault) => ApiError::unavailable(fault.to_string()),
+        VerifyError::Metadata(failure) => super::refusal(failure),
         VerifyError::Internal(reason) => ApiError::internal(reason),
     })
 }

@@ -46,6 +46,11 @@ pub struct Identities {
 }
 
 impl Identities {
+    /// Returns the stage of the rotation, if there is one.
+    pub fn stage(&self) -> Option<Stage> {
+        self.rotation.as_ref().map(|rotation| rotation.stage)
+    }
+
     /// Fails while the CA is replaced after a theft. The thief still counts as an administrator, and must get
     /// nothing of the new CA.
     pub fn require_no_theft(&self) -> Result<(), String> {

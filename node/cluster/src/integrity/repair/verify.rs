@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorumfs_api::healing::{ChunkVerdict, FileResult, FileState, NodeResult, ReplicaResult, ReplicaState};
-use quorumfs_proto::{Attributes, ChunkId, FsError, InodeNumber, Member, Name, NodeId};
+use quorumfs_proto::{Attributes, ChunkId, InodeNumber, Member, Name, NodeId};
 use quorumfs_runtime::Retry;
 use tracing::debug;
 
 use super::Repair;
 use crate::replication::ReplicaCheck;
 use crate::replication::peers::{VERIFY_IDS_MAX, confirmed};
-use quorumfs_metadata::{Failure, StorageFault};
+use quorumfs_metadata::Failure;
 
 /// Maximum number of chunks per request, which cover up to 2 GiB. For a file with more chunks, the response
 /// says where to continue.
@@ -29,24 +29,12 @@ const REPAIR_TICK: Duration = Duration::from_millis(200);
 /// Why a file was not verified.
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
-    /// No file has this path.
-    #[error("{0}")]
-    Rejected(FsError),
-    /// The metadata cannot be read.
+    /// No file has this path, or the metadata cannot be read.
     #[error(transparent)]
-    Fault(#[from] StorageFault),
+    Metadata(#[from] Failure),
     /// A task was cancelled or panicked.
     #[error("{0}")]
     Internal(String),
-}
-
-impl From<Failure> for VerifyError {
-    fn from(failure: Failure) -> VerifyError {
-        match failure {
-            Failure::Rejected(verdict) => VerifyError::Rejected(verdict),
-            Failure::Fault(fault) => VerifyError::Fault(fault),
-        }
-    }
 }
 
 /// The file according to the metadata.
@@ -167,7 +155,7 @@ impl Repair {
         repaired
     }
 
-    fn chunks_of(&self, path: &[Name], from: u64) -> Result<Wanted, VerifyError> {
+    fn chunks_of(&self, path: &[Name], from: u64) -> Result<Wanted, Failure> {
         let view = self.context.view();
         let attributes = view.resolve(InodeNumber::ROOT, path)?;
         let mut wanted = Wanted {
