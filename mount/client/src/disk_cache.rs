@@ -24,7 +24,7 @@ use quick_cache::{DefaultHashBuilder, Lifecycle, Weighter};
 use quorumfs_proto::chunk::block_crcs;
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 use quorumfs_proto::{ChunkId, ChunkRange, SessionId, Sha256};
-use quorumfs_runtime::directories::create_private_dirs;
+use quorumfs_runtime::directories::{create_private_dirs, if_exists};
 use quorumfs_wire::Ticket;
 use tokio::sync::Semaphore;
 
@@ -204,9 +204,7 @@ fn path_of(folder: &Path, id: ChunkId) -> PathBuf {
 
 fn remove(folder: &Path, id: ChunkId) {
     let path = path_of(folder, id);
-    if let Err(error) = fs::remove_file(&path)
-        && error.kind() != ErrorKind::NotFound
-    {
+    if let Err(error) = if_exists(fs::remove_file(&path)) {
         tracing::warn!(path = %path.display(), %error, "cannot remove a file of the cache");
     }
 }

@@ -218,7 +218,7 @@ impl Node {
         Some(other)
     }
 
-    /// Creates a client for these HTTP addresses. With `is_local`, it bypasses proxies.
+    /// Creates a client for these HTTP addresses. With `is_local` or a loopback address, it bypasses proxies.
     pub fn new(addresses: &[String], identity: &Identity, is_local: bool) -> anyhow::Result<Node> {
         quorumfs_runtime::tls::install_crypto_provider();
         // Only the cluster's CA is trusted, never the system's.

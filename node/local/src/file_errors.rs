@@ -1,18 +1,10 @@
 //! Interprets and describes the errors of operations on local files.
 
-use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use anyhow::Context;
+pub use quorumfs_runtime::directories::if_exists;
 use quorumfs_text::printable;
-
-/// Turns the error for a missing file into `None`.
-pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
-}
 
 /// Names the file in the error of an operation on it.
 pub trait FileContext<T, E>: Context<T, E> + Sized {

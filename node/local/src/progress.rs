@@ -1,4 +1,4 @@
-//! Waits for work in another process, and draws progress bars if standard error is a terminal.
+//! Waits for work in another process or thread, and draws progress bars if standard error is a terminal.
 
 use std::sync::mpsc;
 use std::time::Duration;

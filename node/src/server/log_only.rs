@@ -18,6 +18,7 @@ use quorumfs_content::ContentStore;
 use quorumfs_metadata::{MetadataOptions, MetadataStore, Position};
 use quorumfs_node_cluster::membership::rejoin::StateDiscarded;
 use quorumfs_node_core::node::Node;
+use quorumfs_runtime::directories::if_exists;
 
 /// File name of the empty placeholder database that is used instead of the lost metadata.
 const STAND_IN_FILE: &str = "stand-in.redb";
@@ -79,10 +80,6 @@ impl LogOnly<'_> {
 /// Removes the placeholder database left by an earlier process.
 pub fn tidy(data: &Path) -> anyhow::Result<()> {
     let path = data.join(STAND_IN_FILE);
-    match std::fs::remove_file(&path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("cannot remove {}", path.display()))
-        }
-        _ => Ok(()),
-    }
+    if_exists(std::fs::remove_file(&path)).with_context(|| format!("cannot remove {}", path.display()))?;
+    Ok(())
 }

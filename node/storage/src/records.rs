@@ -8,6 +8,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use quorumfs_runtime::atomic_file::{self, PRIVATE};
+use quorumfs_runtime::directories::if_exists;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -62,9 +63,8 @@ pub(super) fn read<T: DeserializeOwned>(directory: &Path, name: &str) -> io::Res
     struct Versioned {
         version: u32,
     }
-    let text = match std::fs::read_to_string(directory.join(name)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        text => text?,
+    let Some(text) = if_exists(std::fs::read_to_string(directory.join(name)))? else {
+        return Ok(None);
     };
     let corrupt = |error: toml::de::Error| {
         io::Error::new(

@@ -17,3 +17,11 @@ pub fn state_home() -> Option<PathBuf> {
         |variable| Some(PathBuf::from(std::env::var_os(variable)?)).filter(|path| path.is_absolute());
     path_in("XDG_STATE_HOME").or_else(|| Some(path_in("HOME")?.join(".local/state")))
 }
+
+/// Turns the error for a missing file into `None`.
+pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}

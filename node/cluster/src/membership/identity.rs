@@ -19,7 +19,7 @@ use nix::unistd::{AccessFlags, access};
 use parking_lot::Mutex;
 use quorumfs_proto::{Addresses, ClusterId, Member, NodeId};
 use quorumfs_runtime::atomic_file::{self, PRIVATE};
-use quorumfs_runtime::directories::create_private_dirs;
+use quorumfs_runtime::directories::{create_private_dirs, if_exists};
 use serde::{Deserialize, Serialize};
 
 use quorumfs_node_storage::private_files::{FILE_MODE, make_private};
@@ -401,12 +401,7 @@ fn quarantine(directory: &Path, remains: &Remains) -> Result<(), IdentityError> 
     create_private_dirs(&to).map_err(io("create", &to))?;
     for name in &remains.names {
         let from = directory.join(name);
-        match std::fs::rename(&from, to.join(name)) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(io("quarantine", &from)(error));
-            }
-            _ => {}
-        }
+        if_exists(std::fs::rename(&from, to.join(name))).map_err(io("quarantine", &from))?;
     }
     for changed in [&to, directory] {
         File::open(changed)

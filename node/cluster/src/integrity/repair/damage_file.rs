@@ -4,13 +4,14 @@
 //! The file exists only while there is something to remember. It is a hint: a node checks each listed replica
 //! again. All functions block.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::Path;
 
 use quorumfs_blocks::disk::within_quota;
 use quorumfs_node_storage::ErrorCounts;
 use quorumfs_proto::{ChunkId, codec};
 use quorumfs_runtime::atomic_file::{self, PRIVATE};
+use quorumfs_runtime::directories::if_exists;
 use serde::{Deserialize, Serialize};
 
 const VERSION: u8 = 1;
@@ -24,9 +25,8 @@ pub(super) struct Damage {
 
 impl Damage {
     pub fn load(path: &Path) -> anyhow::Result<Damage> {
-        let bytes = match std::fs::read(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Damage::default()),
-            bytes => bytes?,
+        let Some(bytes) = if_exists(std::fs::read(path))? else {
+            return Ok(Damage::default());
         };
         let (version, fields) = codec::open_checked::<Damage>(&bytes)?;
         anyhow::ensure!(version == VERSION, "a newer version wrote it");
@@ -35,10 +35,7 @@ impl Damage {
 
     pub fn save(&self, path: &Path) -> io::Result<()> {
         if *self == Damage::default() {
-            return match std::fs::remove_file(path) {
-                Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-                removed => removed,
-            };
+            return if_exists(std::fs::remove_file(path)).map(drop);
         }
         let bytes = codec::encode_checked_as(VERSION, self);
         within_quota(|| atomic_file::save(path, &bytes, PRIVATE))
