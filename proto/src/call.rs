@@ -95,7 +95,7 @@ pub struct Mutation {
 }
 
 /// A response to a client.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::From)]
 pub enum ClientResponse {
     /// The result of a mutation, or why it was rejected. It is final: every retry gets the same.
     Outcome(Result<Outcome, FsError>),
@@ -104,6 +104,7 @@ pub enum ClientResponse {
     /// The session is known and alive.
     Session(SessionState),
     /// The request was not executed. The reason tells the client whether and how to retry.
+    #[from]
     Refused(Refusal),
 }
 
@@ -129,12 +130,6 @@ impl ClientResponse {
             Ok(ClientResponse::Refused(refusal)) => Some(refusal),
             _ => None,
         }
-    }
-}
-
-impl From<Refusal> for ClientResponse {
-    fn from(refusal: Refusal) -> ClientResponse {
-        ClientResponse::Refused(refusal)
     }
 }
 

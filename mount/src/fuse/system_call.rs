@@ -58,11 +58,7 @@ fn bytes_of_write(thread: u32) -> Option<u64> {
 
 fn bytes_of(call: &SystemCall) -> Option<u64> {
     let is_write = [libc::SYS_write, libc::SYS_pwrite64].contains(&call.number);
-    if is_write {
-        call.arguments.get(2).copied()
-    } else {
-        None
-    }
+    call.arguments.get(2).copied().filter(|_| is_write)
 }
 
 #[cfg(test)]

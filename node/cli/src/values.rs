@@ -17,11 +17,7 @@ fn seconds_after<T: TryFrom<i64>>(start: Timestamp, text: &str) -> Option<T> {
         .checked_add(text.parse::<Span>().ok()?)
         .ok()?;
     let seconds = end.timestamp().as_second() - start.as_second();
-    if seconds > 0 {
-        T::try_from(seconds).ok()
-    } else {
-        None
-    }
+    T::try_from(seconds).ok().filter(|_| seconds > 0)
 }
 
 pub fn link_seconds(text: &str) -> Result<u64, &'static str> {

@@ -297,6 +297,7 @@ impl Node {
         let membership_conflict = self.waiting_for.lock().clone();
         let has_data = parts.recovery.referenced_bytes() > 0;
         let open = self.is_open_until_token().then(|| OPEN_WARNING.to_string());
+        let stage = parts.context.view().identities().stage();
         assess(Facts {
             obstacle,
             members: parts.health.members(),
@@ -317,15 +318,7 @@ impl Node {
             notices: open
                 .into_iter()
                 .chain(self.snapshot_recommendation())
-                .chain(
-                    parts
-                        .context
-                        .view()
-                        .identities()
-                        .rotation
-                        .as_ref()
-                        .map(|_| ROTATION_NOTICE.to_string()),
-                )
+                .chain(stage.map(|_| ROTATION_NOTICE.to_string()))
                 .chain(parts.rebalancer.notices())
                 .chain(self.notifier().notices())
                 .chain(self.webhook_recommendation())

@@ -1,10 +1,11 @@
-//! Finds and creates the directories in which a program keeps its own state.
+//! Finds and creates the directories in which a program keeps its own state, whose files may be missing.
 
+use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 /// Creates a directory, and any missing parents, that only this user can access. Blocking.
-pub fn create_private_dirs(path: &Path) -> std::io::Result<()> {
+pub fn create_private_dirs(path: &Path) -> io::Result<()> {
     std::fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)

@@ -250,11 +250,7 @@ impl<C: Cluster> DirtyData<C> {
             let place = pack.place(open_inode.inode);
             let drain_limit = Arc::clone(&self.drain_limit);
             let earlier = state.pending.puts().values().nth_back(FILE_PUTS_MAX - 1).cloned();
-            let limit = if earlier.is_some() {
-                self.options.call_timeout
-            } else {
-                None
-            };
+            let limit = self.options.call_timeout.filter(|_| earlier.is_some());
             let upload = open_inode.uploads.begin();
             let put = async move {
                 let _upload = upload;

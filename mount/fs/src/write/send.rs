@@ -92,11 +92,8 @@ impl<'a, C: Cluster> Part<'a, C> {
 
     /// Returns the youngest pack, if the packs are in the write buffer.
     fn youngest_buffered(&self) -> Option<&Pack> {
-        if self.source == Source::Buffer {
-            self.packs.last().map(Arc::as_ref)
-        } else {
-            None
-        }
+        let last = self.packs.last().map(Arc::as_ref);
+        last.filter(|_| self.source == Source::Buffer)
     }
 
     /// Returns the packs that become chunks. Data that the same command would truncate is not sent.

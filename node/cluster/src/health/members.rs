@@ -121,11 +121,8 @@ impl HealthMonitor {
     /// long enough to know one.
     fn index_due(&self) -> Option<u64> {
         let consensus = &self.context.consensus;
-        let now = if consensus.why_not_participating().is_none() {
-            consensus.status().committed
-        } else {
-            None
-        };
+        let follows = consensus.why_not_participating().is_none();
+        let now = consensus.status().committed.filter(|_| follows);
         let mut committed = self.committed.lock();
         if committed
             .next
@@ -142,11 +139,8 @@ impl HealthMonitor {
     /// Returns the last index in this node's log, committed or not, if this node follows the leader.
     fn last_logged(&self) -> Option<u64> {
         let consensus = &self.context.consensus;
-        if consensus.why_not_participating().is_none() {
-            consensus.status().last_log
-        } else {
-            None
-        }
+        let follows = consensus.why_not_participating().is_none();
+        consensus.status().last_log.filter(|_| follows)
     }
 
     /// Records the commit index, and returns for how long entries have waited for a majority.

@@ -354,16 +354,10 @@ fn enter(rotation: &mut Rotation, stage: Stage) {
 
 /// Switches to the new CA. Invitations name the old one, so they end.
 pub fn switch(identities: &mut Identities, members: &BTreeSet<NodeId>) -> Result<(), IdentityError> {
-    match &mut identities.rotation {
-        Some(Rotation {
-            stage: Stage::Issue | Stage::Retire,
-            ..
-        }) => {}
-        None
-        | Some(Rotation {
-            stage: Stage::Withdraw,
-            ..
-        }) => return refuse(ErrorCode::RotationRefused, "no rotation is in progress"),
+    let rotation = identities.rotation.as_mut();
+    match rotation.filter(|rotation| rotation.stage != Stage::Withdraw) {
+        Some(rotation) if matches!(rotation.stage, Stage::Issue | Stage::Retire) => {}
+        None => return refuse(ErrorCode::RotationRefused, "no rotation is in progress"),
         Some(rotation) if is_complete(rotation, members) => {
             enter(rotation, Stage::Issue);
             identities.authority = Some(rotation.next.clone());
@@ -386,18 +380,11 @@ pub fn switch(identities: &mut Identities, members: &BTreeSet<NodeId>) -> Result
 /// Cancels the rotation of the CA, if that is still possible.
 pub fn cancel_rotation(identities: &mut Identities) -> Result<(), IdentityError> {
     match &mut identities.rotation {
-        None
-        | Some(Rotation {
-            stage: Stage::Withdraw,
-            ..
-        }) => {}
-        Some(
-            rotation @ Rotation {
-                stage: Stage::Trust,
-                may_have_switched: false,
-                ..
-            },
-        ) => enter(rotation, Stage::Withdraw),
+        None => {}
+        Some(rotation) if rotation.stage == Stage::Withdraw => {}
+        Some(rotation) if rotation.stage == Stage::Trust && !rotation.may_have_switched => {
+            enter(rotation, Stage::Withdraw)
+        }
         Some(_) => {
             return refuse(
                 ErrorCode::RotationRefused,
