@@ -177,7 +177,7 @@ async fn serve_with(
     if result.is_ok() {
         seal_chunk_stores(&node).await;
     }
-    node.history().save();
+    node.history.save();
     if !http_server.is_finished() {
         let _ = tokio::time::timeout(LAST_REPLIES_TIMEOUT, http_server).await;
     }
@@ -229,9 +229,9 @@ async fn run_parts(
         node.directory(),
         node.own(),
         transport,
-        node.waiting_for(),
-        node.invitation(),
-        node.profile(),
+        &node.waiting_for,
+        &node.invitation,
+        &node.profile,
     )
     .await?;
     transport.set_cluster(membership.cluster);

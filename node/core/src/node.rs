@@ -65,17 +65,22 @@ const ROTATION_NOTICE: &str =
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct Node {
     own: Member,
-    profile: OwnProfile,
+    /// What the node's settings say about its place in the cluster.
+    pub profile: OwnProfile,
     directory: DataDirectory,
-    waiting_for: WaitReason,
+    /// The reason for which the node waits.
+    pub waiting_for: WaitReason,
     /// The problem with the node's state, while the node waits to be rebuilt.
     trouble: Mutex<Option<String>>,
-    invitation: Invitation,
+    /// The cell that receives a leader's invitation to join its cluster.
+    pub invitation: Invitation,
     metrics: Arc<Metrics>,
-    history: History,
+    /// The node's history of the last hour.
+    pub history: History,
     notifier: Notifier,
     tasks: Arc<Tasks>,
-    stream_checks: Notify,
+    /// The signal at which all streams of clients check their tokens and their views of the cluster.
+    pub stream_checks: Notify,
     sightings: Arc<Sightings>,
     parts: OnceLock<Components>,
     /// Set instead of the components if the metadata is lost but the log is intact. The node then only votes.
@@ -215,11 +220,6 @@ impl Node {
             log_only: OnceLock::new(),
             first_lineage: OnceLock::new(),
         }
-    }
-
-    /// Returns what the node's settings say about its place in the cluster.
-    pub fn profile(&self) -> &OwnProfile {
-        &self.profile
     }
 
     /// Describes the settings that differ from the cluster or hinder it, and their remedies; empty if none.
@@ -465,21 +465,6 @@ impl Node {
         &self.directory
     }
 
-    /// Returns the reason for which the node waits.
-    pub fn waiting_for(&self) -> &WaitReason {
-        &self.waiting_for
-    }
-
-    /// Returns the cell that receives a leader's invitation to join its cluster.
-    pub fn invitation(&self) -> &Invitation {
-        &self.invitation
-    }
-
-    /// Returns the signal at which all streams of clients check their tokens and their views of the cluster.
-    pub fn stream_checks(&self) -> &Notify {
-        &self.stream_checks
-    }
-
     /// Returns this node as a member.
     pub fn own(&self) -> &Member {
         &self.own
@@ -541,11 +526,6 @@ impl Node {
             self.tasks.report(),
             indicators,
         ))
-    }
-
-    /// Returns the node's history of the last hour.
-    pub fn history(&self) -> &History {
-        &self.history
     }
 
     /// Returns the node's background tasks.

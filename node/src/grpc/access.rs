@@ -258,7 +258,7 @@ pub(super) fn while_valid<A: Send + 'static>(
     }
     let ended = Box::pin(async move {
         loop {
-            caller.node.stream_checks().notified().await;
+            caller.node.stream_checks.notified().await;
             if let (Some(confinement), Some(parts)) = (&caller.confinement, caller.node.parts())
                 && let Err(status) = confinement.check(parts)
             {

@@ -35,7 +35,7 @@ pub(super) async fn publish(
                 client.update(parts, allows_stand_ins, &notices);
             }
         }
-        node.stream_checks().notified().await;
+        node.stream_checks.notified().await;
     }
 }
 

@@ -60,7 +60,7 @@ impl FileSystemService {
             })
             .gathering(CHECK_DELAY)
             .start(async |node: Arc<Node>| {
-                node.stream_checks().notify_waiters();
+                node.stream_checks.notify_waiters();
                 Ok(Step::Idle)
             });
         FileSystemService {

@@ -175,7 +175,7 @@ impl Peer for PeerService {
             asker_is_member,
             asker_was_removed,
             leader,
-            profile: Some(self.node.profile().get().into()),
+            profile: Some(self.node.profile.get().into()),
         }))
     }
 
@@ -263,7 +263,7 @@ impl Peer for PeerService {
                 "this node belongs to another cluster",
             ));
         }
-        *self.node.invitation().lock() = Some(Membership {
+        *self.node.invitation.lock() = Some(Membership {
             cluster,
             initial_members: Vec::new(),
         });
@@ -592,7 +592,7 @@ impl Peer for PeerService {
             recovery_seconds_to_go: recovery.seconds_to_go,
             version: env!("CARGO_PKG_VERSION").to_string(),
             outdated_settings: self.node.outdated_settings(parts),
-            profile: Some(self.node.profile().get().into()),
+            profile: Some(self.node.profile.get().into()),
             ending_certificates,
             certificate_ends,
             has_diverged: parts.context.consensus.has_diverged(),

@@ -116,7 +116,7 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
 
     Components {
         auditor: start_auditor(context, config, node.clone()),
-        relocations: watch_members(context, config, node.own(), node.waiting_for()),
+        relocations: watch_members(context, config, node.own(), &node.waiting_for),
         leadership: Leadership::start(
             context,
             config.profile.leader_priority,

@@ -79,11 +79,11 @@ async fn record_history(node: Weak<Node>, count: &mut u64) -> StepResult {
     let is_due = |interval_s| (*count * POLL_INTERVAL_S).is_multiple_of(interval_s);
     let members = parts.health.members();
     if is_due(SAMPLE_INTERVAL_S) {
-        node.history().add_sample(sample(&members));
+        node.history.add_sample(sample(&members));
     }
-    if node.history().observe(situation(&node, parts, &members)) || is_due(SAVE_INTERVAL_S) {
+    if node.history.observe(situation(&node, parts, &members)) || is_due(SAVE_INTERVAL_S) {
         // The panic hook has already logged any panic.
-        let _ = quorumfs_runtime::blocking(move || node.history().save()).await;
+        let _ = quorumfs_runtime::blocking(move || node.history.save()).await;
     }
     Ok(Step::Idle)
 }

@@ -113,5 +113,5 @@ async fn nodes(State(node): State<Arc<Node>>) -> Result<Json<Vec<NodeView>>, Api
     responses((status = 200, description = "The last hour of samples, and recent events", body = HistoryReport))
 )]
 async fn history(State(node): State<Arc<Node>>) -> Json<HistoryReport> {
-    Json(node.history().report())
+    Json(node.history.report())
 }
