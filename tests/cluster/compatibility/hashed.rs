@@ -70,6 +70,13 @@ fn dead_member_delays_conversion_until_it_is_removed() {
         (2..=nodes).for_each(|slot| cluster.start_node(slot));
         cluster.wait_status(2, "take effect once all members have responded");
         assert_eq!(layout(&cluster)["enabled"], false);
+        let of_working_node = cluster.http(2).post("/membership/remove", r#"{"slots": [3]}"#);
+        assert!(
+            of_working_node
+                .expect(&[503])
+                .text()
+                .contains("needs all members")
+        );
         wait_for("the removal begins", HANG, || {
             let removal = cluster.http(2).post("/membership/remove", r#"{"slots": [1]}"#);
             assert!([200, 202, 503].contains(&removal.status), "{}", removal.text());

@@ -43,6 +43,10 @@ use quorumfs_metadata::{ApplyResult, LogBody};
 
 pub use self::removal::{DataLoss, UnknownSlots};
 
+/// Why a new or hashed cluster refuses a change for now.
+pub const AWAITS_TABLE: &str = "the cluster is creating its layout table, which needs all members: start, replace or \
+                                remove those that do not respond";
+
 /// Interval at which the leader checks whether learners can become voters.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -16,7 +16,7 @@ use tracing::{info, warn};
 
 use super::{Outlook, Rebalancer};
 use quorumfs_node_cluster::config::check_zone;
-use quorumfs_node_cluster::membership::changes::ChangeError;
+use quorumfs_node_cluster::membership::changes::{AWAITS_TABLE, ChangeError};
 
 /// An administrator's change of a member. Fields that are `None` stay as they are.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -253,13 +253,8 @@ impl Rebalancer {
     async fn confirmed_table(&self) -> Result<Arc<LayoutTable>, ChangeError> {
         self.changes.must_lead()?;
         self.changes.latest_table().await?;
-        self.context.placement.enabled_table().ok_or_else(|| {
-            ChangeError::Unavailable(
-                "the cluster is creating its layout table, which needs all members: start, replace or remove those that \
-                 do not respond"
-                    .to_string(),
-            )
-        })
+        let table = self.context.placement.enabled_table();
+        table.ok_or_else(|| ChangeError::Unavailable(AWAITS_TABLE.into()))
     }
 }
 

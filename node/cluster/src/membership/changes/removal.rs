@@ -2,6 +2,7 @@
 //! [`departure`](super::departure) does the work.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytesize::ByteSize;
@@ -14,7 +15,7 @@ use quorumfs_proto::layout::{LayoutTable, Participation, Slot};
 use tokio::time::Instant;
 use tracing::info;
 
-use super::{ChangeError, MembershipChanges, slots_of, takes_groups, unavailable};
+use super::{AWAITS_TABLE, ChangeError, MembershipChanges, slots_of, takes_groups, unavailable};
 
 /// Maximum time that a request waits for completion.
 const REMOVAL_WAIT: Duration = Duration::from_secs(30);
@@ -48,8 +49,13 @@ impl MembershipChanges {
     ) -> Result<Option<String>, ChangeError> {
         self.must_lead()?;
         let deadline = Instant::now() + REMOVAL_WAIT;
-        if self.latest_table().await?.is_none() {
-            return Err(unavailable("the cluster is creating its layout table; try again"));
+        // While a silent member keeps the planner paused, nothing would replace the replicas of a working
+        // one.
+        let may_begin = |table: Arc<LayoutTable>| {
+            !table.is_paused() || slots.iter().all(|slot| self.is_unreachable(*slot))
+        };
+        if !self.latest_table().await?.is_some_and(may_begin) {
+            return Err(unavailable(AWAITS_TABLE));
         }
         let awaited = slots & &self.context.placement.quorum().awaited();
         if let (Some(slot), DataLoss::Prevent) = (awaited.first(), data_loss) {
