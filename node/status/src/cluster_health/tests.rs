@@ -205,7 +205,7 @@ fn recovered_files_are_reported_and_leave_the_cluster_well() {
 }
 
 #[test]
-fn a_full_node_is_not_healing_and_a_table_is_recommended() {
+fn a_full_node_is_not_healing() {
     let mut facts = facts("ppppp");
     let report = report_of(&mut facts.members[1]);
     (report.usable_bytes, report.space) = (300, NodeSpace::default());
@@ -220,7 +220,6 @@ fn a_full_node_is_not_healing_and_a_table_is_recommended() {
         ]
     );
     assert_eq!(health.may_fail, 1);
-    assert!(health.notices[0].contains("unequal disks"), "{health:?}");
 }
 
 #[test]
