@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::snapshot::{SettingsChange, SnapshotAction};
 use quorumfs_proto::{
-    ClientRequest, ClientResponse, Command, FsError, Lane, Operation, RequestId, SessionId, codec,
+    ClientRequest, ClientResponse, Command, FsError, Lane, Operation, RequestId, SessionId, SessionSecret,
+    codec,
 };
 use quorumfs_tests::environment::{HANG, binary, wait_for};
 use quorumfs_tests::healing::ask;
@@ -15,7 +16,7 @@ use quorumfs_tests::shell::shell_fails;
 use quorumfs_tests::{Cluster, Sandbox, shell};
 use quorumfs_wire::file_system_client::FileSystemClient;
 use quorumfs_wire::peer_client::PeerClient;
-use quorumfs_wire::{CallRequest, RaftMessage};
+use quorumfs_wire::{CallRequest, RaftMessage, SessionHello};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose, SanType,
@@ -84,7 +85,7 @@ impl Papers {
     /// credentials.
     fn change_settings(&self, leader: &str) -> Result<(), FsError> {
         let session = SessionId(rand::random());
-        let description = String::new();
+        let (description, secret) = (String::new(), SessionSecret(rand::random()));
         let action = SnapshotAction::ChangeSettings(SettingsChange::default());
         let change = ClientRequest::Mutate(Mutation {
             request: RequestId {
@@ -99,6 +100,10 @@ impl Papers {
             let request = CallRequest {
                 call_id: 1,
                 call: codec::encode(&call),
+                hello: Some(SessionHello {
+                    session: session.0,
+                    secret: secret.0.to_vec().into(),
+                }),
                 ..CallRequest::default()
             };
             let channel = self.endpoint(leader).connect().await.expect("connect");
@@ -114,7 +119,11 @@ impl Papers {
         };
         let runtime = tokio::runtime::Runtime::new().expect("start a runtime");
         let calls = [
-            ClientRequest::OpenSession { session, description },
+            ClientRequest::OpenSessionWithKey {
+                session,
+                description,
+                secret,
+            },
             change,
             ClientRequest::CloseSession { session },
         ];

@@ -160,6 +160,7 @@ impl Session {
             answers_unlinked: true,
             takes_leases: self.takes_leases,
             takes_write_leases: self.takes_leases,
+            validates_files: self.takes_leases,
             ..CallRequest::default()
         };
         self.requests.send(request).expect("the stream is open");
