@@ -43,7 +43,7 @@ use quorumfs_metadata::{ApplyResult, LogBody};
 
 pub use self::removal::{DataLoss, UnknownSlots};
 
-/// Why a new or hashed cluster refuses a change for now.
+/// Why a new or hashed cluster refuses a change.
 pub const AWAITS_TABLE: &str = "the cluster is creating its layout table, which needs all members: start, replace or \
                                 remove those that do not respond";
 
