@@ -111,7 +111,7 @@ impl Mount {
                 token,
                 // With an identity, the cluster awaits the mount's return for 30 days.
                 description: if history::get().is_some() {
-                    MountId(rand::random()).describe("simulation", "0", 1, None)
+                    MountId(rand::random()).describe("simulation", env!("CARGO_PKG_VERSION"), 1, None)
                 } else {
                     String::new()
                 },
