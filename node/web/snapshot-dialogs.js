@@ -9,7 +9,7 @@ import { ApiError, bytes, call, counted, encoded, explained, get, post, time } f
  * @typedef {{ name: string, time: string, kind: string, locked_until: string?, protection: string?, unique_bytes: number?, shared_bytes: number? }} Snapshot
  * @typedef {{ minutes: number, hours: number, days: number, time_zone: string? }} Schedule
  * @typedef {{ lock_days: number, cap_percent: number?, mounts_may_delete: boolean }} Settings
- * @typedef {{ snapshots: Snapshot[], schedule: Schedule, settings: Settings? }} Catalog
+ * @typedef {{ snapshots: Snapshot[], schedule: Schedule, settings: Settings }} Catalog
  * @typedef {{ onDone: (note: string) => void, onClose: () => void }} Callbacks
  */
 
