@@ -66,7 +66,10 @@ fn assert_opens(release: &str) {
         assert_same_metadata(&cluster);
 
         std::fs::remove_dir_all(cluster.data_directory(missing)).expect("wipe the missing node");
-        cluster.start_node(missing);
+        // The cluster knows the missing node by its old address.
+        let mut replacement = cluster.command(missing);
+        replacement.arg("--replace");
+        cluster.start_node_by(missing, replacement);
         wait_for("the replacement has joined", HANG, || {
             cluster
                 .status(missing)
