@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
-use nix::mount::MsFlags;
 use quorumfs_client::{Client, ClientOptions, ConnectError, DiskCache};
 use quorumfs_fs::{AtRisk, Cluster as _, Durability, Filesystem, FsOptions, Synchronous};
 use quorumfs_proto::command::AttributeChanges;
@@ -70,9 +69,9 @@ pub(super) async fn connect(
     built
 }
 
-/// Runs `step`, but fails if the cluster is silent for the mount timeout. Without the option
+/// Runs a step of the startup, but fails if the cluster is silent for the mount timeout. Without the option
 /// `timeout`, the step's calls would wait forever.
-async fn unless_silent<T>(
+pub(super) async fn unless_silent<T>(
     client: &Client,
     request: &MountRequest,
     step: impl Future<Output = anyhow::Result<T>>,
@@ -141,6 +140,7 @@ async fn build(
         tasks,
         tokio::runtime::Handle::current(),
     );
+    adapter.learn_root().await;
     let (uid, gid) = (request.options.uid, request.options.gid);
     match scope.and_then(|scope| scope.owner) {
         Some(owner) => adapter.map_owner(owner, uid, gid),
@@ -149,13 +149,6 @@ async fn build(
         }
         None => {}
     }
-    // The root is claimed before the adapter or the kernel can cache its owner.
-    if request.options.claims_root && !request.options.flags.contains(MsFlags::MS_RDONLY) {
-        claim_root(&filesystem)
-            .await
-            .context("cannot take ownership of the root directory")?;
-    }
-    adapter.learn_root().await;
     let counted = Arc::downgrade(&filesystem);
     let statistics = Arc::clone(&adapter.statistics);
     client.set_statistics_source(move || {
@@ -174,7 +167,7 @@ async fn build(
 
 /// Gives the root directory to this user if it is empty and owned by root. Otherwise only root could use a
 /// new filesystem. This grants nothing new: the cluster trusts every mount to check permissions itself.
-async fn claim_root(fs: &Arc<Filesystem<Client>>) -> Result<(), FsError> {
+pub(super) async fn claim_root(fs: &Arc<Filesystem<Client>>) -> Result<(), FsError> {
     let root = InodeNumber::ROOT;
     if fs.attributes(root, None).await?.uid == 0
         && fs.directories().list_directory(root, 0).await?.entries.is_empty()

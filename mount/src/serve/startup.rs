@@ -18,7 +18,7 @@ use quorumfs_fs::AccessTime;
 use tokio::sync::mpsc;
 
 use super::Service;
-use super::connect::{Connected, connect, description, open_disk_cache};
+use super::connect::{Connected, claim_root, connect, description, open_disk_cache, unless_silent};
 use crate::contact::Contact;
 use crate::daemon::Readiness;
 use crate::fuse::KernelSession;
@@ -159,6 +159,13 @@ impl Startup<'_> {
         } else {
             connected = connecting.await?;
             (mounted, session) = self.mount(self.flags(&connected))?;
+        }
+        // The root is claimed before the kernel can cache its owner.
+        if request.options.claims_root && !request.options.flags.contains(MsFlags::MS_RDONLY) {
+            let claiming = claim_root(&connected.filesystem).err_into();
+            unless_silent(connected.filesystem.cluster(), request, claiming)
+                .await
+                .context("cannot take ownership of the root directory")?;
         }
         if let Some(Err(error)) = bare.map(BareDirectory::make_immutable) {
             tracing::warn!(%error, "cannot make the directory below the mount immutable; it is writable while nothing is mounted");
