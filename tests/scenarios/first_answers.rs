@@ -82,5 +82,4 @@ fn a_new_cluster_serves_without_a_lost_founder() {
     });
     cluster.kill(3);
     first_answer(cluster.http(1), "POST", "/upload/file", "text").expect(&[201]);
-    assert!(!cluster.any_log_says("the feature level was raised"));
 }

@@ -66,9 +66,10 @@ fn append(client: &WireClient, lane: u16, inode: InodeNumber, text: &'static str
     client.mutation(lane, 1, command)
 }
 
-/// Mounts of 0.5.0 send a creation together with the deferred data of their previous file.
+/// Mounts of 0.5.0 send a creation together with the deferred data of their previous file. They send it
+/// again, alone, if the reply shows that the leader has dropped it.
 #[test]
-fn p4_creation_after_deferred_write_takes_effect_once() {
+fn p4_piggybacked_creation_is_dropped() {
     let sandbox = stage("p4-creation");
     let cluster = Cluster::start(&sandbox);
     let client = WireClient::connect(&cluster.members());
@@ -91,8 +92,13 @@ fn p4_creation_after_deferred_write_takes_effect_once() {
     };
     mutation.command.operations = vec![create_in_root("second", NewKind::File), deferred, write];
     let reply = client.mutate(&mutation);
-    assert_ne!(inode_of(&reply), first);
+    assert!(
+        matches!(&reply, ClientResponse::Outcome(Ok(outcome)) if outcome.results[0] == OperationResult::Done),
+        "{reply:?}"
+    );
     assert_eq!(client.mutate(&mutation), reply);
+    let alone = client.operation(2, 1, create_in_root("second", NewKind::File));
+    assert_ne!(inode_of(&client.mutate(&alone)), first);
     let written = client.query(Query::Attributes { inode: first });
     assert!(
         matches!(&written, Reply::Attributes(file) if file.size == 4),

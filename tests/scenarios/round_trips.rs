@@ -34,8 +34,8 @@ const READ_OF_OWN_FILES: Cost = [0, 0, 0, 0, 0];
 const CHMOD: Cost = [9, 15, 14, 0, 42];
 const REWRITE: Cost = [8, 15, 25, 0, 50];
 const REMOVAL: Cost = [7, 8, 12, 0, 24];
-/// For each of two mounts, which create `SHARED_FILES` each.
-const SHARED_FILLING: Cost = [20, 5, 55, 0, 150];
+/// For each of two mounts, which create `SHARED_FILES` each. A file takes two commands.
+const SHARED_FILLING: Cost = [20, 5, 110, 0, 230];
 const POLLED_COPY: Cost = [5, 2, 90, 0, 120];
 /// For `RANDOM_FILES` files.
 const RANDOM_READS: Cost = [36, 18, 0, 34, 64];

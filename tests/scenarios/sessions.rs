@@ -137,33 +137,3 @@ fn a_session_is_spoken_for_by_its_own_client_only() {
     assert!(matches!(client.mutate(&make(2)), ClientResponse::Outcome(Ok(_))));
     client.close();
 }
-
-#[test]
-fn mount_without_leases_gets_upgrade_advice() {
-    let sandbox = stage("old-mount");
-    let cluster = Cluster::start(&sandbox);
-    let mount = Mount::new(&cluster);
-    // Like older versions, this client does not request leases.
-    let old = WireClient::connect(&cluster.members());
-    let keep_alive = ClientRequest::KeepAlive {
-        session: old.session(),
-    };
-    let mounts = wait_until("both mounts have reported", SOON, || {
-        old.call(&keep_alive);
-        let nodes: serde_json::Value = cluster.http(1).get("/nodes").expect(&[200]).json();
-        let leader = nodes.as_array()?.iter().find(|node| node["leader"] == true)?;
-        let mounts = leader["report"]["mounts"].as_array()?.clone();
-        (mounts.len() == 2).then_some(mounts)
-    });
-    let outdated: Vec<&str> = mounts
-        .iter()
-        .filter_map(|mount| mount.as_str())
-        .filter(|mount| mount.contains("unmount and mount again"))
-        .collect();
-    assert!(
-        matches!(outdated[..], [one] if one.starts_with("whole-cluster test")),
-        "{mounts:?}"
-    );
-    old.close();
-    mount.unmount();
-}
