@@ -187,7 +187,7 @@ impl PeerNetwork {
         // The transport may have found the peer at a newer address than the one in the membership.
         let peer = transport.peer_once_at(self.target.0, &self.addresses, purpose);
         let peer = peer.map_err(|error| Unreachable::new(&error))?;
-        let checked = transport.releases.require_supported(self.target.0, peer.clone());
+        let checked = transport.require_supported(self.target.0, peer.clone());
         match tokio::time::timeout(APPEND_TIMEOUT, checked).await {
             Ok(Ok(())) => Ok(peer),
             Ok(Err(status)) => Err(Unreachable::new(&status)),

@@ -11,11 +11,9 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use quorumfs_proto::{NodeId, level, release};
-use quorumfs_wire::HelloRequest;
-use tonic::Status;
+use quorumfs_wire::HelloResponse;
+use tonic::{Response, Status};
 use tracing::warn;
-
-use crate::transport::Peer;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Release {
@@ -28,15 +26,19 @@ enum Release {
 pub struct Releases(Mutex<BTreeMap<NodeId, Release>>);
 
 impl Releases {
-    /// Asks `node` through `peer` for its feature level, unless that is known to suffice.
+    /// Awaits the `hello` of `node` for its feature level, unless that is known to suffice.
     ///
     /// # Errors
     /// If the node does not respond, or is outdated.
-    pub async fn require_supported(&self, node: NodeId, mut peer: Peer) -> Result<(), Status> {
+    pub(crate) async fn require_supported(
+        &self,
+        node: NodeId,
+        hello: impl Future<Output = Result<Response<HelloResponse>, Status>>,
+    ) -> Result<(), Status> {
         if self.0.lock().get(&node) == Some(&Release::Supported) {
             return Ok(());
         }
-        let hello = Box::pin(peer.hello(HelloRequest::default())).await;
+        let hello = hello.await;
         let hello = hello.inspect_err(|_| self.forget_outdated(node))?;
         let release = match hello.get_ref().feature_level {
             level::OLDEST.. => Release::Supported,

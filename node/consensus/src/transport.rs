@@ -103,6 +103,12 @@ pub struct Transport {
 }
 
 impl Transport {
+    /// Fails unless `node`, which `peer` leads to, runs a supported release.
+    pub async fn require_supported(&self, node: NodeId, mut peer: Peer) -> Result<(), tonic::Status> {
+        let hello = async { Box::pin(peer.hello(quorumfs_wire::HelloRequest::default())).await };
+        self.releases.require_supported(node, hello).await
+    }
+
     /// Creates a transport without connections.
     pub fn new(tls: Option<Arc<Certificates>>) -> Transport {
         Transport {

@@ -254,7 +254,7 @@ impl HealthMonitor {
         let (status, space) = rpc::call(peer, REQUEST_TIMEOUT, |peer| async move {
             let transport = &self.context.transport;
             if let Ok(anyone) = transport.peer(member, Purpose::Control) {
-                transport.releases.require_supported(member.id, anyone).await?;
+                transport.require_supported(member.id, anyone).await?;
             }
             let request = wire::NodeStatusRequest { brief: false };
             self.space
