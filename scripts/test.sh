@@ -126,6 +126,7 @@ install_tools() {
     chromium:chromium chromedriver:chromium-driver certutil:libnss3-tools sqlite3:sqlite3 redis-cli:redis-tools fio:fio qemu-img:qemu-utils
   install_missing /lib/systemd/systemd:systemd dnsmasq:dnsmasq-base adduser:adduser \
     ntfs-3g:ntfs-3g sshfs:sshfs /usr/lib/openssh/sftp-server:openssh-sftp-server
+  command -v linux.uml >/dev/null || step "installing user-mode-linux" apt_install --no-install-recommends user-mode-linux
   if ! command -v nginx >/dev/null; then
     install_missing nginx:nginx
     # The package starts a web server, but the tests run their own.

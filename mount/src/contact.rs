@@ -10,9 +10,9 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use quorumfs_client::{MountToken, TokenFile};
 use quorumfs_proto::Sha256;
-use quorumfs_runtime::directories::{create_private_dirs, state_home};
-use quorumfs_runtime::mount_table;
+use quorumfs_runtime::directories::{create_private_dirs, state_directory};
 use quorumfs_runtime::tls::Certificates;
+use quorumfs_runtime::{mount_table, saved_queues};
 
 use crate::mountpoint::FILESYSTEM_TYPE;
 use crate::options::MountRequest;
@@ -27,6 +27,8 @@ pub struct Contact {
     pub(crate) addresses: Vec<String>,
     pub(crate) tls: Option<Arc<Certificates>>,
     pub(crate) token: Option<MountToken>,
+    /// See [`saved_queues::credential`].
+    pub(crate) credential: String,
     token_file: Option<TokenFile>,
     /// The token file, if `tls` comes from it.
     pub(crate) authority_file: Option<TokenFile>,
@@ -43,6 +45,7 @@ impl Contact {
             addresses: request.spec.addresses.clone(),
             tls: request.tls.as_ref().map(Certificates::read).transpose()?,
             token: None,
+            credential: saved_queues::credential(None),
             token_file: None,
             authority_file: None,
             address_file_name: None,
@@ -75,6 +78,7 @@ impl Contact {
         };
         let string = file.complete(&self.addresses).await?;
         self.token = Some(MountToken::new(&string.token).context("the mount token is malformed")?);
+        self.credential = saved_queues::credential(Some(&string.token));
         if self.addresses.is_empty() {
             self.addresses = string.addresses;
         }
@@ -93,23 +97,7 @@ impl Contact {
     /// private directory.
     pub(crate) fn address_file(&self, mount_point: &Path) -> Option<PathBuf> {
         let name = self.address_file_name.as_ref()?;
-        let mounts = mount_table::read().ok()?.into_iter();
-        let mut avoided = Vec::from_iter(
-            mounts
-                .filter(|mount| mount.kind == FILESYSTEM_TYPE)
-                .map(|mount| mount.path),
-        );
-        avoided.push(mount_point.to_owned());
-        // Resolved name by name, because any access to a QuorumFS mount may wait for the cluster that this
-        // file helps to find.
-        let mut directory = PathBuf::new();
-        for part in &state_directory()?.join("quorumfs-mount") {
-            directory.push(part);
-            directory = directory.canonicalize().unwrap_or(directory);
-            if avoided.iter().any(|mount| directory.starts_with(mount)) {
-                return None;
-            }
-        }
+        let directory = outside_mounts(&state_directory()?.join("quorumfs-mount"), mount_point)?;
         if let Err(error) = create_private_dirs(&directory) {
             tracing::warn!(%error, "cannot create {}; the next mount will know only the configured nodes", directory.display());
             return None;
@@ -118,9 +106,25 @@ impl Contact {
     }
 }
 
-fn state_directory() -> Option<PathBuf> {
-    if nix::unistd::geteuid().is_root() {
-        return Some("/var/lib".into());
+/// Resolves the local `path`. Returns `None` if it leads into a QuorumFS mount or below `mount_point`, because
+/// any access to it could then wait for the cluster.
+pub(crate) fn outside_mounts(path: &Path, mount_point: &Path) -> Option<PathBuf> {
+    let mounts = mount_table::read().ok()?.into_iter();
+    let mut avoided = Vec::from_iter(
+        mounts
+            .filter(|mount| mount.kind == FILESYSTEM_TYPE)
+            .map(|mount| mount.path),
+    );
+    avoided.push(mount_point.to_owned());
+    let mut directory = PathBuf::new();
+    for part in path {
+        directory.push(part);
+        if !avoided.iter().any(|mount| directory.starts_with(mount)) {
+            directory = directory.canonicalize().unwrap_or(directory);
+        }
+        if avoided.iter().any(|mount| directory.starts_with(mount)) {
+            return None;
+        }
     }
-    state_home()
+    Some(directory)
 }

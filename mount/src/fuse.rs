@@ -30,14 +30,13 @@ mod notifications;
 mod owner_map;
 mod payloads;
 mod places;
-mod raw;
+pub(crate) mod raw;
 mod readers;
 mod replies;
 mod rollbacks;
 mod session;
 mod snapshot_inodes;
 mod status_calls;
-pub(crate) mod sync_listener;
 mod system_call;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -67,7 +66,8 @@ use quorumfs_proto::{AclKind, Attributes, FsError, Name, SymlinkTarget};
 
 use crate::quota_text;
 use crate::statistics::{ATTRIBUTE, Verb, attribute_value};
-use crate::unmount::{LEAVING, LEAVING_UNCHECKED, SYNC};
+use crate::sync_listener::COMMIT_TIME_MAX;
+use crate::unmount::{LEAVING, LEAVING_UNCHECKED, SHUTDOWN, SYNC};
 use adapter::{AdapterSlot, Call, Yield, close, name_bytes};
 use credentials::Credentials;
 use known_root::KnownRoot;
@@ -77,8 +77,8 @@ use places::EntryLocation;
 
 use quorumfs_fs::interrupt::InterruptedBy;
 use quorumfs_fs::{
-    AccessTime, Cluster, DirectoryItem, MovedDirectories, NewFile, OpenFlags, Opened, Order, Reader, Sought,
-    Transfer, WritePosition, spawn_commit,
+    AccessTime, Cluster, DirectoryItem, MovedDirectories, NewFile, OpenFlags, Opened, Order, Reader, Safety,
+    Sought, Transfer, WritePosition, spawn_commit,
 };
 use replies::{
     GENERATION, open_flags, reply_attr, reply_entries, reply_entry, reply_made, reply_names, reply_ok,
@@ -97,9 +97,21 @@ const COPY_BYTES_MAX: u64 = 1 << 30;
 /// The flag with which the kernel opens a program for execve(2).
 const FMODE_EXEC: i32 = 0x20;
 
+/// How long the commit for a guessed syncfs(2) may take before the changes are saved instead. `df` and
+/// `grep -r` cause the same guess, and must not wait for a long upload.
+const GUESSED_SYNC_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(2);
+
+/// Commits all changes, or saves them on the local disk. Fails if neither is possible.
+async fn make_safe<C: Cluster>(fs: Arc<quorumfs_fs::Filesystem<C>>) -> Result<(), FsError> {
+    match fs.commit_or_save(COMMIT_TIME_MAX).await {
+        Safety::InMemory => Err(FsError::Io),
+        Safety::Committed | Safety::Saved => Ok(()),
+    }
+}
+
 impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        self.maps_direct_handles = session::negotiate(config, self.access)?;
+        self.capabilities = session::negotiate(config, self.access)?;
         Ok(())
     }
 
@@ -404,7 +416,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let effective = self.effective_flags(request, flags);
         let caller = request.pid();
         let inode = self.cluster_inode(inode);
-        let maps_direct = self.maps_direct_handles;
+        let maps_direct = self.capabilities.maps_direct_handles;
         self.serve_yielding(
             call,
             Yield::Handle(close),
@@ -443,7 +455,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let caller = request.pid();
         let flags = self.effective_flags(request, flags);
         let view = self.view.clone();
-        let maps_direct = self.maps_direct_handles;
+        let maps_direct = self.capabilities.maps_direct_handles;
         self.serve_yielding(
             call,
             Yield::Handle(|fs, (_, opened)| close(fs, opened)),
@@ -476,7 +488,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let parent = self.cluster_inode(parent);
         let flags = self.effective_flags(request, flags);
         let view = self.view.clone();
-        let maps_direct = self.maps_direct_handles;
+        let maps_direct = self.capabilities.maps_direct_handles;
         self.serve_yielding(
             call,
             Yield::Handle(|fs, (_, opened)| close(fs, opened)),
@@ -673,13 +685,9 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         );
     }
 
-    // So far, Linux sends SYNCFS only to `fuseblk` mounts. `sync_listener` has one for sync(2).
+    /// Only a kernel with FUSE_HAS_SYNCFS sends this, for sync(2) and syncfs(2) alike.
     fn syncfs(&self, request: &Request, root: INodeNo, reply: ReplyEmpty) {
-        self.serve(
-            (Verb::Syncfs, request, root, reply),
-            |fs| async { spawn_commit(async move { fs.sync_all(false).await }).await },
-            reply_ok,
-        );
+        self.serve((Verb::Syncfs, request, root, reply), make_safe, reply_ok);
     }
 
     fn fsync(
@@ -722,7 +730,11 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         );
     }
 
-    fn opendir(&self, request: &Request, inode: INodeNo, _flags: fuser::OpenFlags, reply: ReplyOpen) {
+    fn opendir(&self, request: &Request, inode: INodeNo, flags: fuser::OpenFlags, reply: ReplyOpen) {
+        // `sync -f`, rpm and others open a directory like this just before syncfs(2), which does not reach
+        // the mount. O_NOFOLLOW shows a program that walks a tree.
+        let precedes_syncfs =
+            flags.0 & (libc::O_DIRECTORY | libc::O_NOFOLLOW) == 0 && !self.capabilities.has_syncfs;
         let call = (Verb::OpenDirectory, request, inode, reply);
         let root = (inode == INodeNo::ROOT).then(|| (self.view.root.clone(), request.pid()));
         let inode = self.cluster_inode(inode);
@@ -731,7 +743,12 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
             Yield::Handle(|fs, handle| {
                 let _ = fs.directories().release_directory(handle);
             }),
-            move |fs| async move { fs.directories().open_directory(inode?).await },
+            move |fs| async move {
+                if precedes_syncfs {
+                    Box::pin(fs.commit_or_save(GUESSED_SYNC_TIME_MAX)).await;
+                }
+                fs.directories().open_directory(inode?).await
+            },
             move |reply, handle: u64| {
                 if let Some((root, thread)) = root {
                     root.opened(thread, handle);
@@ -864,9 +881,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
             return reply_xattr(size)(reply, attribute_value(&report).into());
         }
         if inode == INodeNo::ROOT && name == SYNC_LISTENER_ATTRIBUTE {
-            let is_on = self
-                .has_sync_listener
-                .is_some_and(|flag| flag.load(Ordering::SeqCst));
+            let is_on = self.has_sync_listener.load(Ordering::SeqCst);
             return reply_xattr(size)(reply, Bytes::from(if is_on { "on" } else { "off" }));
         }
         let caller = Credentials::of(request, OwnerMap::default());
@@ -881,6 +896,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let is_root = inode == INodeNo::ROOT;
         let name = name.as_bytes();
         let is_leaving = is_root && [LEAVING, LEAVING_UNCHECKED].map(CStr::to_bytes).contains(&name);
+        let is_shutdown = is_root && name == SHUTDOWN.to_bytes() && caller.is_root_or_owner();
         let inode = self.cluster_inode(inode);
         let checked_name = convert::xattr_name(name);
         if let (Ok(inode), Ok(name)) = (inode, &checked_name)
@@ -892,6 +908,10 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         self.serve(
             call,
             move |fs| async move {
+                if is_shutdown {
+                    fs.write_back().stop_deferring();
+                    return Box::pin(make_safe(fs)).await.map(|()| Bytes::new());
+                }
                 if is_leaving {
                     fs.write_back()
                         .prepare_to_leave(caller.is_root_or_owner())
@@ -913,8 +933,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                     }
                 }
                 match name.as_bytes() {
-                    name if is_root && name == SYNC.to_bytes() => {
-                        let may_unmount = caller.is_root_or_owner();
+                    name if name == SYNC.to_bytes() => {
+                        let may_unmount = is_root && caller.is_root_or_owner();
                         spawn_commit(async move { fs.sync_all(may_unmount).await }).await?
                     }
                     name if name == quota_text::ATTRIBUTE.as_bytes() => {

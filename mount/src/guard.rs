@@ -7,12 +7,8 @@
 //! other access to the mount hangs too. The guard holds no reference to the mount. It aborts the connection,
 //! so that applications get an error instead.
 //!
-//! The guard also holds the calls of sync(2) while the mount commits ([`syncs`]).
-//!
 //! The guard is forked before any thread exists, so it has the options and credentials of the mount, and
 //! needs no file to start again.
-
-mod syncs;
 
 use std::ffi::CStr;
 use std::fs::File;
@@ -20,9 +16,7 @@ use std::io::{self, Read as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
 use std::ptr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, openat};
@@ -33,12 +27,8 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::stat::Mode;
 use nix::sys::wait::waitpid;
 use nix::unistd::{ForkResult, Pid};
-use quorumfs_fs::{AtRisk, Cluster, Filesystem};
-use quorumfs_proto::Query;
-use quorumfs_proto::settings::Setting;
+use quorumfs_fs::AtRisk;
 
-use self::syncs::Syncs;
-use crate::options::MountOptions;
 use crate::{daemon, detached_mount};
 
 /// The usual mount point of `fusectl`, which lists the FUSE connections.
@@ -57,9 +47,6 @@ struct Shared {
     /// Set from when the mount is reported as ready until it begins to stop. An exit during that time is a
     /// crash.
     is_in_service: AtomicBool,
-    has_sync_listener: AtomicBool,
-    /// The cluster's eviction time, or 0 if it is unknown.
-    eviction_s: AtomicU32,
 }
 
 /// The process in which [`Guard::fork`] returned.
@@ -136,39 +123,6 @@ impl Guard {
         &self.shared.at_risk
     }
 
-    /// Returns the flag that says whether sync(2) reaches this mount.
-    pub(crate) fn has_sync_listener(&self) -> &'static AtomicBool {
-        &self.shared.has_sync_listener
-    }
-
-    /// Tells the guard the eviction time, which it needs even if this process is stopped before a commit.
-    pub(crate) async fn learn_settings(&self, cluster: &impl Cluster) {
-        if let Ok(settings) = cluster.ask(Query::settings()).await {
-            self.shared
-                .eviction_s
-                .store(settings.get(Setting::EvictionS), SeqCst);
-        }
-    }
-
-    /// From now on, sync(2) commits `filesystem`. Call this after [`Guard::watch`].
-    pub(crate) fn commit_on_sync<C: Cluster>(&self, filesystem: Arc<Filesystem<C>>) -> io::Result<()> {
-        let shared = self.shared;
-        if !shared.has_sync_listener.load(SeqCst) {
-            return Ok(());
-        }
-        let socket = self.socket.try_clone()?;
-        quorumfs_runtime::spawn(async move {
-            let _ended = syncs::commit_on_request(socket, shared, filesystem).await;
-            shared.has_sync_listener.store(false, SeqCst);
-            if shared.is_in_service.load(SeqCst) {
-                tracing::warn!(
-                    "the guard process has ended, so plain `sync` commits nothing until you mount again"
-                );
-            }
-        });
-        Ok(())
-    }
-
     /// From now on, an exit of this process is a crash.
     pub(crate) fn begin_service(&self) {
         self.shared.is_in_service.store(true, SeqCst);
@@ -190,7 +144,7 @@ impl Guard {
 impl Watch {
     /// Waits until the mount process has ended, and aborts its connection. Returns `None` unless it has
     /// crashed. Signals from a terminal or service manager take effect only afterwards.
-    pub fn wait(mut self, options: &MountOptions) -> io::Result<Option<Crash>> {
+    pub fn wait(mut self) -> io::Result<Option<Crash>> {
         let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
         let name = prctl::get_name()?;
         prctl::set_name(PROCESS_NAME)?;
@@ -205,16 +159,10 @@ impl Watch {
         // Open the file now, which binds it to this connection. The kernel reuses connection numbers, so
         // opening it later could abort a different mount.
         let abort = open_control(&format!("{connection}/abort"));
-        let mut syncs = Syncs::new(&self.socket, self.shared);
-        if options.listens_for_sync {
-            syncs.listen();
-        }
         // The parent may have died before the signal was set up.
         if (&self.socket).write_all(&[0]).is_ok() && Pid::parent() == self.parent {
-            self.serve_until_death(&mut syncs)?;
+            self.wait_for_death()?;
         }
-        // The listener must not outlive the mount process, and a later fork must not inherit it.
-        drop(syncs);
         // The connection may have ended already.
         let _ = abort.and_then(|mut abort| abort.write_all(b"1"));
         // The kernel repeats `DEATH` for each thread of the parent.
@@ -231,35 +179,20 @@ impl Watch {
             .then_some(Crash { connection, lost }))
     }
 
-    fn serve_until_death(&self, syncs: &mut Syncs<'_>) -> io::Result<()> {
+    fn wait_for_death(&self) -> io::Result<()> {
         let death = SignalFd::with_flags(
             &SigSet::from(DEATH),
             SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC,
         )?;
-        let mut messages = [0; 64];
-        loop {
-            let left = syncs.deadline().map(|deadline| {
-                deadline.saturating_duration_since(Instant::now()) + Duration::from_millis(1)
-            });
-            let timeout = left.and_then(|left| PollTimeout::try_from(left).ok());
-            let listener = syncs.listener().map(|listener| listener.as_fd());
-            let sources = [self.socket.as_fd(), death.as_fd()].into_iter().chain(listener);
-            let mut polled = Vec::from_iter(sources.map(|source| PollFd::new(source, PollFlags::POLLIN)));
-            match poll(&mut polled, timeout.unwrap_or(PollTimeout::NONE)) {
-                Ok(_) | Err(Errno::EINTR) => {}
-                Err(error) => return Err(error.into()),
+        // The mount process sends nothing more, so the socket becomes readable only when it is closed.
+        let mut polled =
+            [self.socket.as_fd(), death.as_fd()].map(|source| PollFd::new(source, PollFlags::POLLIN));
+        while let Err(error) = poll(&mut polled, PollTimeout::NONE) {
+            if error != Errno::EINTR {
+                return Err(error.into());
             }
-            let has_messages = polled[0].any() == Some(true);
-            if death.read_signal()?.is_some() {
-                return Ok(());
-            }
-            let count = match has_messages.then(|| (&self.socket).read(&mut messages)) {
-                None => 0,
-                Some(Ok(count @ 1..)) => count,
-                Some(_) => return Ok(()),
-            };
-            syncs.step(&messages[..count]);
         }
+        Ok(death.read_signal().map(drop)?)
     }
 }
 

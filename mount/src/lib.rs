@@ -18,7 +18,8 @@
 //!   into the background.
 //! - [`systemd`] takes the process out of a login session, so that it stops after the services that use it.
 //! - [`serve`] runs a mount from connecting to unmounting. If the process is killed, [`guard`] cleans up and
-//!   [`restart`] may replace it. The guard also receives sync(2).
+//!   [`restart`] may replace it.
+//! - [`sync_listener`] receives sync(2).
 //! - [`mountpoint`] mounts and unmounts. [`unmount`] commits pending changes before an unmount or a remount.
 //! - [`fuse`] and [`errno`] translate the kernel's requests, and [`statistics`] counts them.
 //! - `quorumfs_fs` implements the POSIX operations, buffers and caches, independently of FUSE.
@@ -51,5 +52,6 @@ pub mod quota_text;
 pub mod restart;
 pub mod serve;
 pub mod statistics;
+pub mod sync_listener;
 pub mod systemd;
 pub mod unmount;

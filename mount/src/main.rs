@@ -17,9 +17,9 @@ use quorumfs_mount::guard::{Guard, Role};
 use quorumfs_mount::mountpoint::{MountPoint, MountPointError};
 use quorumfs_mount::options::{MountRequest, Usage};
 use quorumfs_mount::restart::Restarts;
-use quorumfs_mount::serve::serve;
-use quorumfs_mount::systemd;
+use quorumfs_mount::serve::{recover, serve};
 use quorumfs_mount::unmount::{UnmountRequest, remount};
+use quorumfs_mount::{sync_listener, systemd};
 use syslog_tracing::{Facility, Options, Syslog};
 use tracing_subscriber::EnvFilter;
 
@@ -40,6 +40,9 @@ const ARENAS_MAX: libc::c_int = 2;
 
 fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().collect();
+    if arguments.first().is_some_and(|name| name == sync_listener::NAME) {
+        sync_listener::process::run();
+    }
     if let Some(request) = UnmountRequest::from_arguments(&arguments, VERSION) {
         return match request {
             Ok(request) => unmount(&request),
@@ -114,6 +117,9 @@ fn run(request: &MountRequest) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let contact = Contact::read(request)?;
+    if let Some(queue) = request.options.recover.as_deref().filter(|_| !request.dry_run) {
+        return Ok(print(&recover(request, contact, queue)?));
+    }
     let log = request.options.log_file.as_deref().map(open_log).transpose()?;
     let mount_point = MountPoint::find(&request.directory, request.options.stacking)?;
     if request.dry_run {
@@ -182,9 +188,7 @@ fn serve_with_guard(
             Role::Guard(watch) => watch,
         };
         *readiness = Readiness::unobserved();
-        let crash = watch
-            .wait(&request.options)
-            .context("cannot watch the mount process")?;
+        let crash = watch.wait().context("cannot watch the mount process")?;
         match crash.and_then(|crash| restarts.after(&crash, request, &mount_point)) {
             Some(next) => (request, mount_point) = next,
             None => return Ok(()),

@@ -6,9 +6,11 @@
 //!    most [`STOP_TIMEOUT`] or until a second signal.
 //! 4. After an external unmount, keep running until everything is committed or a signal arrives.
 //!
-//! Invariant: no thread of this process ever waits for its own mount.
+//! Invariants: no thread of this process ever waits for its own mount. Changes that cannot be committed in
+//! time are saved on the local disk for the next mount.
 
 mod connect;
+mod recover;
 mod startup;
 
 use std::io;
@@ -23,12 +25,13 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+pub use self::recover::recover;
 use crate::contact::Contact;
 use crate::daemon::Readiness;
 use crate::guard::Guard;
 use crate::mountpoint::{MountPoint, Mounted, Unmounting, Urgency};
 use crate::options::MountRequest;
-use quorumfs_fs::{Cluster, Filesystem, spawn_commit};
+use quorumfs_fs::{Cluster, Filesystem, Safety, spawn_commit};
 
 /// Maximum time that a stopping mount keeps serving. This leaves time to flush before a service manager kills
 /// it after 90 s.
@@ -93,7 +96,12 @@ pub fn serve(
         if service.failure.is_some() {
             is_stopping.cancel();
         }
-        service.filesystem.cluster().close_before_exit(&is_stopping).await;
+        if service.filesystem.write_back().has_save() {
+            // The cluster would forget a closed session, which the next mount must resume.
+            tracing::warn!("the next mount of this directory commits the saved changes");
+        } else {
+            service.filesystem.cluster().close_before_exit(&is_stopping).await;
+        }
         let directory = mount_point.path().display();
         if service.failure.is_none() {
             tracing::info!(%directory, "unmounted");
@@ -165,7 +173,7 @@ struct Service<C: Cluster> {
     mounted: Mounted,
     /// Resolves when the kernel has released the mount.
     ended: oneshot::Receiver<io::Result<()>>,
-    /// Ends the mount if this process is killed, and holds sync(2) until the last commit.
+    /// Ends the mount if this process is killed.
     guard: Option<Guard>,
     /// Why the kernel has released the mount, unless it was unmounted.
     failure: Option<io::Error>,
@@ -191,9 +199,13 @@ impl<C: Cluster> Service<C> {
                 self.stop(stop, Instant::now() + stop_timeout).await
             }
         };
-        let last = until(Instant::now() + FLUSH_TIMEOUT, self.filesystem.flush_all()).await;
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        if self.filesystem.commit_or_save(FLUSH_TIMEOUT).await == Safety::Saved {
+            return Ok(());
+        }
+        let last = until(deadline, self.filesystem.flush_all()).await;
         let unwritten = self.filesystem.unwritten();
-        if !unwritten.is_empty() {
+        if !unwritten.is_empty() && self.filesystem.commit_or_save(Duration::ZERO).await == Safety::InMemory {
             let bytes = self.filesystem.dirty_bytes();
             let files = unwritten.len();
             let inodes = &unwritten[..unwritten.len().min(NAMED_FILES_MAX)];
@@ -216,11 +228,16 @@ impl<C: Cluster> Service<C> {
     async fn commit_after_unmount(&self, stop: &mut mpsc::Receiver<()>) -> Result<(), FsError> {
         let filesystem = Arc::clone(&self.filesystem);
         let committing = spawn_commit(async move {
+            // The machine may be shutting down.
+            filesystem.commit_or_save(STOP_TIMEOUT).await;
             filesystem.write_back().drain_queue().await;
             filesystem.commit_all().await
         });
-        let notice =
-            || tracing::warn!("waiting for the cluster to commit pending writes; SIGTERM abandons them");
+        let notice = || {
+            tracing::warn!(
+                "waiting for the cluster to commit pending writes; SIGTERM leaves them to the next mount"
+            )
+        };
         tokio::select! {
             committed = with_notice(FLUSH_TIMEOUT, committing, notice) => committed,
             _ = stop.recv() => Err(FsError::TimedOut),
@@ -235,7 +252,9 @@ impl<C: Cluster> Service<C> {
         }
         let mut flushed = Err(FsError::TimedOut);
         let stopping = async {
-            flushed = until(deadline, self.filesystem.flush_all()).await;
+            if self.filesystem.commit_or_save(STOP_TIMEOUT).await != Safety::Saved {
+                flushed = until(deadline, self.filesystem.flush_all()).await;
+            }
             if unmount(&self.mounted, Urgency::Polite).await == Some(Unmounting::Busy) {
                 tracing::info!("the mount is busy: it was detached, and is served until its users are done");
                 unmount(&self.mounted, Urgency::Detach).await;
@@ -249,6 +268,7 @@ impl<C: Cluster> Service<C> {
             _ = stop.recv() => "asked to stop again",
         };
         tracing::warn!("{left}: disconnecting the processes that still use the mount");
+        self.filesystem.disconnect();
         self.detach().await;
         flushed
     }

@@ -79,6 +79,14 @@ pub fn wait_until_noticed(directory: &Path) {
     }
 }
 
+/// Whether systemd is stopping this machine.
+pub(crate) fn is_shutting_down() -> bool {
+    let mut command = Command::new("systemctl");
+    command.arg("is-system-running");
+    Path::new("/run/systemd/system").is_dir()
+        && Helper::start(command).is_ok_and(|(_, said)| said.trim() == "stopping")
+}
+
 /// Whether a process with these control `groups` belongs to a login session.
 fn is_session(groups: &str, has_terminal: bool) -> bool {
     let group = |hierarchy| {

@@ -2,15 +2,14 @@
 //! wait for that.
 //!
 //! umount(8), and thus systemd, calls this code as `umount.fuse.quorumfs`. With `-l` or `-f` it does not
-//! wait; the mount process then keeps running until it has committed everything.
+//! wait; the mount process then keeps running until it has committed everything. While the machine is
+//! shutting down, it waits only until the changes are saved on the local disk.
 
 use std::ffi::{CStr, OsString};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd as _;
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -36,10 +35,13 @@ pub(crate) const LEAVING: &CStr = c"user.quorumfs.leaving";
 /// quorum.
 pub(crate) const LEAVING_UNCHECKED: &CStr = c"system.quorumfs.leaving";
 
-/// Reading this attribute of a mount's root commits everything, including the data of open files. It leaves
-/// pending error reports to their applications, and ignores `timeout=`, because a timeout must not discard
-/// the data of other applications.
-pub(crate) const SYNC: &CStr = c"user.quorumfs.sync";
+/// Like [`LEAVING_UNCHECKED`], but it includes open files, and saves on the local disk what it cannot commit.
+pub(crate) const SHUTDOWN: &CStr = c"system.quorumfs.shutdown";
+
+/// Reading this attribute of any file or directory commits everything, including the data of open files. It
+/// leaves pending error reports to their applications, and ignores `timeout=`, because a timeout must not
+/// discard the data of other applications.
+pub(crate) const SYNC: &CStr = quorumfs_api::load::SYNC_ATTRIBUTE;
 
 /// Time after which the user is told why the command is waiting.
 const NOTICE_AFTER: Duration = Duration::from_secs(5);
@@ -197,11 +199,17 @@ fn with_notice(committing: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
 
 /// Makes the mount process commit its deferred changes. If it has none, the cluster is not needed.
 fn announce_unmount(directory: &Path) -> io::Result<()> {
-    let read = directory.with_nix_path(|path| {
-        // SAFETY: both strings end with NUL, and with a size of 0 nothing is written.
-        unsafe { libc::getxattr(path.as_ptr(), LEAVING_UNCHECKED.as_ptr(), std::ptr::null_mut(), 0) }
-    })?;
-    match Errno::result(read) {
+    let read = |attribute: &CStr| {
+        let read = directory.with_nix_path(|path| {
+            // SAFETY: both strings end with NUL, and with a size of 0 nothing is written.
+            unsafe { libc::getxattr(path.as_ptr(), attribute.as_ptr(), std::ptr::null_mut(), 0) }
+        });
+        Errno::result(read?)
+    };
+    if crate::systemd::is_shutting_down() && read(SHUTDOWN).is_ok() {
+        return Ok(());
+    }
+    match read(LEAVING_UNCHECKED) {
         // The mount process is older, or serves only its owner.
         Err(Errno::EOPNOTSUPP | Errno::ENODATA | Errno::EACCES) => {
             match read_attributes(directory, &[LEAVING]) {
@@ -261,19 +269,18 @@ fn explain(error: io::Error) -> anyhow::Error {
 fn sync_as_owner(directory: &Path) -> Option<io::Result<()>> {
     let mounts = mount_table::read().ok()?;
     let id = |name| topmost(&mounts, directory)?.option(name)?.parse().ok();
-    let mut sync = Command::new("sync");
-    sync.arg(directory)
-        .env_clear()
-        .env("PATH", "/usr/bin:/bin")
-        .uid(id("user_id")?)
-        .gid(id("group_id")?);
-    let output = sync.output().ok()?;
-    match String::from_utf8_lossy(&output.stderr).trim() {
-        _ if output.status.success() => Some(Ok(())),
-        message if message.ends_with("Permission denied") => None,
-        message if message.ends_with("not connected") => Some(Err(io::ErrorKind::NotConnected.into())),
-        message => Some(Err(io::Error::other(message))),
-    }
+    let (user, group): (u32, u32) = (id("user_id")?, id("group_id")?);
+    let syncing = move || {
+        // SAFETY: these calls touch no memory. Unlike the functions of libc, they affect only this thread.
+        let has_changed = unsafe {
+            libc::syscall(libc::SYS_setresgid, group, group, group) == 0
+                && libc::syscall(libc::SYS_setresuid, user, user, user) == 0
+        };
+        let synced = has_changed.then(|| File::open(directory)?.sync_all())?;
+        Some(synced)
+            .filter(|synced| !matches!(synced, Err(error) if error.kind() == io::ErrorKind::PermissionDenied))
+    };
+    std::thread::scope(|scope| scope.spawn(syncing).join().ok()?)
 }
 
 #[cfg(test)]

@@ -31,8 +31,8 @@ mod space;
 mod text;
 
 pub use arguments::{
-    AttributeChanges, FileRange, Held, IfExists, NewInode, NewKind, Privileges, RenameMode, SetTime,
-    XattrMode,
+    AttributeChanges, FileRange, Held, IfExists, NewInode, NewKind, Predecessor, Privileges, RenameMode,
+    SetTime, XattrMode,
 };
 pub use conditions::{Condition, SeenInode, SeenState};
 pub use signature::{ContentUse, NameUse, Signature};
@@ -547,6 +547,12 @@ pub enum Operation {
         /// The inode that the operation removes or replaces, and the files that it moves.
         seen: Vec<Seen>,
     },
+    /// Makes the sender the successor of these sessions of its mount: ends them, and takes over their
+    /// unlinked files. The first is the last one that the mount is known to have worked in; the others have
+    /// only tried to resume it. Fails with [`FsError::Exists`] if a copy of the mount has gone on, with
+    /// [`FsError::NotPermitted`] after a fence of its machine, and with [`FsError::Stale`] if the first is
+    /// forgotten, or one is not the sender's. Returns `Done`.
+    Resume(Vec<Predecessor>),
 }
 
 impl Operation {
@@ -640,6 +646,9 @@ impl Operation {
             Operation::SetObject { change, .. } => change.validate(),
             Operation::Accessed { files } if files.len() > limits::COMMAND_ACCESSED_MAX => {
                 Err(FsError::InvalidArgument)
+            }
+            Operation::Resume(sessions) if !(1..=limits::PREDECESSORS_MAX).contains(&sessions.len()) => {
+                Err(FsError::TooBig)
             }
             Operation::ReclaimLocks { inodes, .. } if inodes.len() > limits::RECLAIMED_FILES_MAX => {
                 Err(FsError::NoLocks)

@@ -136,7 +136,10 @@ pub const MACHINES: u32 = 34;
 /// A deferred `Operation::SetAttributes` may extend a file that has no data. The setting `lock_timeout_s`.
 /// The cluster's webhook (`LogBody::SetWebhook` and the row `webhook` of `meta`).
 pub const SHARES: u32 = 35;
+/// An absent mount keeps its unlinked files (`LogBody::DropDormantHolds`). Its next session takes them over,
+/// and proves that no copy of the mount has gone on (`Operation::Resume` and the `successor` rows of `meta`).
+pub const RESUMPTION: u32 = 36;
 /// The level of the previous release. A cluster serves nothing below it, and refuses the nodes that lack it.
 pub const OLDEST: u32 = SHARES;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = SHARES;
+pub const NEWEST: u32 = RESUMPTION;

@@ -68,6 +68,8 @@ pub const SESSION_DESCRIPTION_BYTES_MAX: usize = 1024;
 
 /// The number of lanes per session, which limits a client's concurrent mutations.
 pub const LANES_MAX: u16 = 64;
+/// Maximum number of sessions that one session resumes. A mount adds one with each interrupted attempt.
+pub const PREDECESSORS_MAX: usize = 64;
 
 /// Maximum number of held locks on one file, and also of waiting locks. Releases that split locks may double
 /// the number held.

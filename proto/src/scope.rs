@@ -79,6 +79,7 @@ impl Scope {
     pub fn permits(&self, operation: &Operation) -> Result<(), FsError> {
         let is_permitted = match operation {
             Operation::ReleaseUnlinked { .. }
+            | Operation::Resume(_)
             | Operation::ReclaimLocks { .. }
             | Operation::ReclaimSharedLocks { .. } => return Ok(()),
             Operation::Locks { action, .. } if !is_exclusive(action) => return Ok(()),

@@ -68,6 +68,7 @@ mod deferred {
     mod leases;
     mod order;
     mod pauses;
+    mod saved_queues;
     mod space;
     mod sync_options;
 }

@@ -3,14 +3,15 @@
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use quorumfs_fs::WantedLock;
+use quorumfs_fs::{Cluster as _, WantedLock};
 use quorumfs_proto::lock::{LockMode, LockOwner, LockRange};
-use quorumfs_proto::{FsError, Operation};
-use quorumfs_tests::Cluster;
+use quorumfs_proto::{FsError, InodeNumber, Operation, Query};
+use quorumfs_sim::files::File;
 use quorumfs_tests::environment::HANG;
+use quorumfs_tests::{Cluster, Random};
 
 use super::mount::Mount;
-use super::stage::{machine_of, stage};
+use super::stage::{add_homes, bootstrap, machine_of, stage, wait_slowly};
 
 /// Longer than the session timeout.
 const LONG_ABSENCE: Duration = Duration::from_secs(75);
@@ -190,6 +191,67 @@ fn only_mount_keeps_its_save_after_expiry() {
     mount.sync_directory("d").unwrap();
     assert_eq!(mount.read("d/notes").unwrap(), b"saved");
     assert_eq!(mount.list(""), ["d"]);
+}
+
+/// Returns an open file without a name that has `bytes`.
+fn temporary_file<'a>(mount: &'a Mount, bytes: &[u8]) -> (File<'a>, InodeNumber) {
+    let file = mount
+        .run(mount.files.open("/scratch", libc::O_RDWR | libc::O_EXCL))
+        .expect("the call succeeds");
+    mount
+        .run(file.write_at(0, bytes.to_vec().into()))
+        .expect("the call succeeds");
+    mount.run(file.fsync()).expect("the call succeeds");
+    let inode = mount.stat("scratch").expect("the call succeeds").inode;
+    mount
+        .run(mount.files.remove("/scratch"))
+        .expect("the call succeeds");
+    mount.sync_directory("").expect("the call succeeds");
+    (file, inode)
+}
+
+#[test]
+fn unlinked_file_outlasts_absences_until_closed() {
+    let sandbox = stage("dormant-holds");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    cluster.wait_feature_level();
+    let mount = Mount::awaited(&cluster);
+    let other = Mount::new(&cluster);
+    let (file, inode) = temporary_file(&mount, b"one");
+    let exists = || {
+        other
+            .run(other.files.client.ask(Query::attributes(inode)))
+            .is_ok()
+    };
+    for more in ["two", "six"] {
+        mount.paused(|| std::thread::sleep(3 * LONG_ABSENCE));
+        let size = mount.run(file.bytes()).unwrap().len();
+        mount.run(file.write_at(size, more.into())).unwrap();
+        mount.run(file.fsync()).unwrap();
+    }
+    assert_eq!(mount.run(file.bytes()).unwrap(), b"onetwosix");
+    assert!(exists());
+    mount.run(file.close()).unwrap();
+    wait_slowly("the file is freed", || !exists());
+}
+
+#[test]
+fn unlinked_file_of_absent_mount_yields_its_space() {
+    let sandbox = stage("dormant-space");
+    let cluster = Cluster::builder(&sandbox).nodes(1).build();
+    add_homes(&cluster, &[400]);
+    bootstrap(&cluster, 1);
+    let mount = Mount::awaited(&cluster);
+    let other = Mount::new(&cluster);
+    let bytes = Random::seeded(1).bytes(160 << 20);
+    let (file, _) = temporary_file(&mount, &bytes);
+    mount.paused(|| {
+        std::thread::sleep(LONG_ABSENCE);
+        assert!(!cluster.log(1).contains("released the deleted files"));
+        other.write("large", Random::seeded(2).bytes(200 << 20)).unwrap();
+    });
+    assert!(cluster.log(1).contains("released the deleted files"));
+    assert!(mount.run(file.bytes()).is_err());
 }
 
 #[test]

@@ -33,6 +33,16 @@ impl Mount {
         Mount::start(files::Mount::new(addresses, Durability::Fsync))
     }
 
+    /// Like [`Mount::deferring`], but with an identity, so the cluster awaits its return.
+    pub fn awaited(cluster: &Cluster) -> Mount {
+        let addresses = cluster.members().split(',').map(String::from).collect();
+        Mount::start(files::Mount::saving(
+            addresses,
+            Durability::Fsync,
+            "/queues".as_ref(),
+        ))
+    }
+
     /// Mounts with `token`, and defers changes.
     pub fn confined(token: &MountToken) -> Mount {
         let string = MountString::read(&token.file).expect("a mount string");

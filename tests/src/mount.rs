@@ -141,12 +141,26 @@ impl Mount {
 
     /// The process id of the mount's guard, unless that has been reaped or the mount program has exited.
     pub fn guard_id(&self) -> Option<i32> {
-        let children = format!("/proc/{0}/task/{0}/children", self.process_id());
-        let children = std::fs::read_to_string(children).ok()?;
-        let is_guard = |id: &&str| {
-            std::fs::read_to_string(format!("/proc/{id}/comm")).is_ok_and(|name| name == "quorumfs-guard\n")
+        self.child_id("quorumfs-guard")
+    }
+
+    /// Like [`Mount::guard_id`], for the sync listener.
+    pub fn listener_id(&self) -> Option<i32> {
+        self.child_id("quorumfs-sync")
+    }
+
+    fn child_id(&self, name: &str) -> Option<i32> {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.process_id())).ok()?;
+        let lists =
+            threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("children")).ok());
+        let has_name = |id: &&str| {
+            std::fs::read_to_string(format!("/proc/{id}/comm")).is_ok_and(|own| own.trim() == name)
         };
-        children.split_whitespace().find(is_guard)?.parse().ok()
+        String::from_iter(lists)
+            .split_whitespace()
+            .find(has_name)?
+            .parse()
+            .ok()
     }
 
     /// Sends a signal to the guard, if there is one.

@@ -131,6 +131,9 @@ impl Sandbox {
         std::fs::create_dir(folder.join("logs")).expect("make the folder for logs");
         std::fs::write(folder.join(".guard"), format!("{}/\n", folder.display()))
             .expect("write the guard's pattern");
+        // SAFETY: each test has a process of its own, whose other threads do not read the environment now.
+        // `status` and `doctor` would otherwise name the saved queues of other tests.
+        unsafe { std::env::set_var("QUORUMFS_QUEUES", folder.join("queues")) };
         let mut guard = Command::new("sh");
         guard
             .args(["-c", GUARD, "quorumfs-test-guard"])

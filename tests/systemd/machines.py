@@ -56,7 +56,7 @@ BOOT = """
 cd "$1"
 mount --bind -o ro "$2" packages
 for directory in dev run tmp; do mount -t tmpfs -o mode=755 tmpfs $directory; done
-for device in null zero full random urandom fuse $3; do cp -a /dev/$device dev/; done
+for device in null zero full random urandom fuse; do cp -a /dev/$device dev/; done
 mknod dev/tty c 5 0
 ln -s pts/ptmx dev/ptmx
 mount -t proc proc proc
@@ -97,8 +97,6 @@ class Machine:
         self.name = name
         self.address = f"{SUBNET}.{number}"
         self.mac = f"02:00:00:00:00:{number:02x}"
-        # Further devices of the host that the machine gets when it boots.
-        self.devices: list[str] = []
         self.group = groups / name
         self.console = scratch / name / "console"
         self.packages = scratch / "packages"
@@ -108,8 +106,8 @@ class Machine:
         for parent in ("var", "var/lib"):
             (upper / parent).mkdir()
             (upper / parent).chmod(0o755)
-        # Whiteouts hide the host's files in these directories. Other tests write to the last one meanwhile.
-        for hidden in ("home", "srv", "mnt", "media", "var/lib/quorumfs-mount"):
+        # Whiteouts hide the host's files in these directories. Other tests write to the last two meanwhile.
+        for hidden in ("home", "srv", "mnt", "media", "var/lib/quorumfs-mount", "var/lib/quorumfs-queues"):
             call("mknod", upper / hidden, "c", "0", "0")
         call("mount", "-t", "overlay", "-o", f"lowerdir=/,upperdir={upper},workdir={work}", "overlay", self.root)
         call("chroot", self.root, "sh", "-ec", PREPARE, "-", name)
@@ -126,7 +124,7 @@ class Machine:
         self.group.mkdir()
         enter = 'echo $$ >"$0/cgroup.procs"; exec unshare --mount --net --pid --uts --ipc --cgroup --kill-child "$@" 2>>"$CONSOLE"'
         self.process = subprocess.Popen(
-            ["sh", "-ec", enter, self.group, "sh", "-ec", BOOT, "-", self.root, self.packages, " ".join(self.devices)],
+            ["sh", "-ec", enter, self.group, "sh", "-ec", BOOT, "-", self.root, self.packages],
             env={**ENVIRONMENT, "CONSOLE": str(self.console)},
             stdin=subprocess.DEVNULL,
             start_new_session=True,

@@ -182,6 +182,8 @@ def test_sync(options: argparse.Namespace, machines: list[Machine]) -> None:
     clients = syncs.Syncs(machines, SOURCE)
     step("installation", lambda: clients.join(options.mount_options))
     step("sync and power cut", clients.sync_and_cut_power)
+    for ending in ("shutdown", "power cut"):
+        step(f"lost link and {ending}", functools.partial(clients.move_offline, ending))
     step("nothing left behind", clients.leave_nothing)
     for fault in syncs.FAULTS:
         step(fault, functools.partial(clients.finish_despite, fault))

@@ -9,11 +9,12 @@ use parking_lot::Mutex;
 use quorumfs_api::statistics::{ClientStatistics, RequestStatistics};
 use quorumfs_flow::Activity;
 use quorumfs_proto::chunk::FilePlace;
+use quorumfs_proto::command::Predecessor;
 use quorumfs_proto::lease::{WriteLease, WriteTerms};
 use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{
-    ChunkId, ClientRequest, ClientResponse, ClusterId, Command, FsError, InodeNumber, Outcome, Query,
-    Refusal, Reply, SessionId, SessionSecret, Timestamp, codec,
+    ChunkId, ClientRequest, ClientResponse, ClusterId, Command, FsError, InodeNumber, Operation, Outcome,
+    Query, Refusal, Reply, RequestId, SessionId, SessionSecret, Timestamp, codec,
 };
 use quorumfs_runtime::Tasks;
 use tokio::sync::Semaphore;
@@ -27,7 +28,7 @@ use crate::chunk_writer::ChunkWriter;
 use crate::cluster::Cluster;
 use crate::connector::{Connector, Purpose};
 use crate::interface::{
-    ChunkPart, Covered, LeaseHolder, LockHandler, LockHolder, UnlinkedHandler, WriteBackHolder,
+    ChunkPart, Covered, LeaseHolder, LockHandler, LockHolder, SendHandler, UnlinkedHandler, WriteBackHolder,
 };
 use crate::keep_alive::KeepAlive;
 use crate::leader_link::LeaderLink;
@@ -173,6 +174,7 @@ impl Client {
             runtime: tokio::runtime::Handle::current(),
             abandoned: Default::default(),
             unlinked_reply: tokio::sync::Mutex::default(),
+            before_send: Default::default(),
         });
         let keep_alive = Arc::new(KeepAlive::new(mutator.clone()));
         tasks.supervise_until_done("client-keep-alive", keep_alive.clone(), async |keep_alive| {
@@ -262,6 +264,36 @@ impl Client {
                 tracing::warn!(%session, reply, "could not end the session of the previous process; it expires by itself")
             }
         }
+    }
+
+    /// Continues the work of the client that had these `sessions`, which thereby end.
+    ///
+    /// # Errors
+    /// As [`Operation::Resume`], or any error of a mutation.
+    pub async fn resume(&self, sessions: Vec<Predecessor>) -> Result<(), FsError> {
+        let mutator = &self.inner.mutator;
+        mutator.sessions.set_unresumed(sessions.clone());
+        match crate::Cluster::mutate(self, Command::single(Operation::Resume(sessions)), &[]).await {
+            // Until its last node is upgraded, a cluster cannot tell whether a copy has gone on.
+            Ok(_) | Err(FsError::NotSupported | FsError::InvalidArgument) => {
+                mutator.sessions.set_unresumed(Vec::new());
+                Ok(())
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the outcome of a mutation of an earlier process, or `None` if it has not taken effect. It then
+    /// never will, because this ends its session, and the dormant locks of that.
+    ///
+    /// # Errors
+    /// [`FsError::Io`] if the cluster no longer knows.
+    pub async fn outcome_of(
+        &self,
+        request: RequestId,
+        secret: SessionSecret,
+    ) -> Result<Option<Outcome>, FsError> {
+        self.inner.mutator.outcome_of(request, secret).await
     }
 
     /// Ends the session, so that what it held is released immediately. Pending and later calls fail with
@@ -547,6 +579,14 @@ impl crate::interface::Cluster for Client {
 
     fn keep_locks(&self, holder: Box<dyn LockHolder>) {
         self.inner.keep_alive.keep_locks(holder);
+    }
+
+    fn before_send(&self, handler: SendHandler) {
+        let _ = self.inner.mutator.before_send.set(handler);
+    }
+
+    fn sessions_to_resume(&self) -> Vec<Predecessor> {
+        self.inner.mutator.sessions.line()
     }
 
     fn session(&self) -> SessionId {

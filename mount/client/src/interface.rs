@@ -9,12 +9,14 @@ use quorumfs_api::statistics::RequestStatistics;
 use quorumfs_flow::Activity;
 
 use quorumfs_proto::chunk::FilePlace;
+use quorumfs_proto::command::Predecessor;
 use quorumfs_proto::lease::{ChangedInode, Tenure, WriteLease, WriteTerms};
 use quorumfs_proto::lock::Lock;
 use quorumfs_proto::query::{Reply, TakeReply, TypedQuery};
 use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{
-    Attributes, ChunkId, Command, FsError, InodeNumber, NewChunk, Outcome, Query, SessionId, Timestamp,
+    Attributes, ChunkId, Command, FsError, InodeNumber, NewChunk, Outcome, Query, RequestId, SessionId,
+    SessionSecret, Timestamp,
 };
 
 /// A range of a chunk.
@@ -30,6 +32,10 @@ pub struct ChunkPart {
 
 /// Returns those of the given unlinked inodes that this client does not have open.
 pub type UnlinkedHandler = Box<dyn Fn(&[InodeNumber]) -> Vec<InodeNumber> + Send + Sync>;
+
+/// Learns the ID of a mutation and the secret of its session, in the task of the mutation's caller. If it
+/// returns a future, the mutation is sent only after that. Must not block.
+pub type SendHandler = Box<dyn Fn(RequestId, SessionSecret) -> Option<BoxFuture<'static, ()>> + Send + Sync>;
 
 /// What the leader says about this client's session with a response.
 #[derive(Clone, Copy, Debug)]
@@ -318,6 +324,14 @@ pub trait Cluster: Send + Sync + 'static {
     /// Lets each new session reclaim the locks of `holder`, before it sends anything else. Only the first
     /// call has an effect.
     fn keep_locks(&self, _holder: Box<dyn LockHolder>) {}
+
+    /// Sets the handler that learns of every mutation before it is sent. Only the first call has an effect.
+    fn before_send(&self, _handler: SendHandler) {}
+
+    /// Returns the sessions that another process must resume in order to continue the work of this client.
+    fn sessions_to_resume(&self) -> Vec<Predecessor> {
+        Vec::new()
+    }
 
     /// Returns the id of the current session.
     fn session(&self) -> SessionId;

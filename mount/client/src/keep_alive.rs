@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorumfs_api::statistics::ClientStatistics;
 use quorumfs_proto::limits::{HELD_ASKED_MAX, KEEP_ALIVE_INTERVAL_MS};
-use quorumfs_proto::{ClientRequest, ClientResponse, Command, InodeNumber, Operation, Refusal};
+use quorumfs_proto::{ClientRequest, ClientResponse, Command, FsError, InodeNumber, Operation, Refusal};
 use quorumfs_wire::UnlinkedQuestion;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
@@ -20,6 +20,9 @@ use crate::connector::Backoff;
 use crate::interface::{LockHolder, UnlinkedHandler};
 use crate::mutation::Mutator;
 use crate::reclaim::reclaim_locks;
+use crate::session::Epoch;
+
+const CLONED: &str = "a copy of this machine has taken the place of this mount; unmount and mount again";
 
 /// Returns the statistics of this client since it started.
 type StatisticsSource = dyn Fn() -> ClientStatistics + Send + Sync;
@@ -163,10 +166,14 @@ impl KeepAlive {
         loop {
             match self.mutator.sessions.open_next(&self.mutator.calls).await {
                 Ok(next) => {
-                    let reclaimed = match self.locks.get() {
-                        Some(holder) => reclaim_locks(&self.mutator, &**holder, &next).await,
-                        None => Vec::new(),
-                    };
+                    let mut reclaimed = Vec::new();
+                    // The nodes' own clients keep nothing from one session to the next.
+                    if let Some(holder) = self.locks.get() {
+                        self.resume(&next).await;
+                        reclaimed = reclaim_locks(&self.mutator, &**holder, &next).await;
+                    } else {
+                        self.mutator.sessions.set_unresumed(Vec::new());
+                    }
                     self.mutator.sessions.begin(next);
                     // Lock commands that were in flight may or may not have taken effect, so the locks are
                     // reported again.
@@ -179,6 +186,18 @@ impl KeepAlive {
                     backoff.pause().await;
                 }
             }
+        }
+    }
+
+    /// Lets `next` take over the unlinked files of the lost sessions. Ends the client if a copy of it has
+    /// done that, because the copy commits the changes that both have.
+    async fn resume(&self, next: &Arc<Epoch>) {
+        let sessions = &self.mutator.sessions;
+        let resume = Command::single(Operation::Resume(sessions.unresumed()));
+        match self.mutator.mutate_first(next, resume).await {
+            Some(Err(FsError::Exists)) => self.cluster().deny(CLONED),
+            Some(_) => sessions.set_unresumed(Vec::new()),
+            None => {}
         }
     }
 

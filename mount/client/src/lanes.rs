@@ -23,6 +23,8 @@ pub(crate) struct Lanes {
     session: SessionId,
     /// Free lanes with the next sequence number of each.
     free: Mutex<Vec<(Lane, u64)>>,
+    /// For each lane that was used, the last sequence number that may have been sent.
+    sent: Mutex<Vec<u64>>,
     /// One permit for each free lane.
     permits: Semaphore,
     /// One permit for each lane that a caller without access to the reserve may still take.
@@ -43,6 +45,7 @@ impl Lanes {
         Arc::new(Lanes {
             session,
             free: Mutex::new((0..LANES_MAX).rev().map(|lane| (Lane(lane), 1)).collect()),
+            sent: Mutex::default(),
             permits: Semaphore::new(usize::from(LANES_MAX)),
             unreserved: Semaphore::new(usize::from(LANES_MAX) - 1),
         })
@@ -71,6 +74,11 @@ impl Lanes {
         })
     }
 
+    /// Returns [`quorumfs_proto::command::Predecessor::sent`].
+    pub(crate) fn sent(&self) -> Vec<u64> {
+        self.sent.lock().clone()
+    }
+
     /// Ends the lanes because the session is lost: [`Lanes::take`] returns `None`.
     pub(crate) fn close(&self) {
         self.permits.close();
@@ -85,6 +93,13 @@ impl TakenLane {
             lane: self.lane,
             sequence: self.sequence,
         }
+    }
+
+    /// Records that [`TakenLane::request`] is about to be sent.
+    pub(crate) fn note_sent(&self) {
+        let (sent, lane) = (&mut *self.lanes.sent.lock(), usize::from(self.lane.0));
+        sent.resize(sent.len().max(lane + 1), 0);
+        sent[lane] = self.sequence;
     }
 
     /// Frees the lane for the next sequence number: the cluster has a result for [`TakenLane::request`].

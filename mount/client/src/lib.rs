@@ -83,7 +83,7 @@ pub use client::Client;
 pub use disk_cache::DiskCache;
 pub use interface::{
     ChunkPart, Cluster, Covered, FreshContent, LeaseHolder, LockClaim, LockHandler, LockHolder, Report,
-    UnlinkedHandler, WriteBackHolder, take_reply,
+    SendHandler, UnlinkedHandler, WriteBackHolder, take_reply,
 };
 pub use options::{ClientOptions, ConnectError};
 pub use quorumfs_flow::Activity;

@@ -10,13 +10,13 @@
 //! - A mutation with an unknown outcome is never sent under another session. One that the cluster reports as
 //!   never decided may be, because its session has ended in the log and any delayed duplicate is rejected.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use futures::future::try_join_all;
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::{
     ChunkId, ClientRequest, ClientResponse, Command, FsError, Operation, OperationResult, Outcome, Refusal,
-    RequestId, codec,
+    RequestId, SessionSecret, codec,
 };
 use scopeguard::ScopeGuard;
 use tokio::runtime::Handle;
@@ -28,7 +28,7 @@ use crate::calls::{Calls, describe_reply, invalid_call};
 use crate::chunk::FreshChunk;
 use crate::chunk_writer::ChunkWriter;
 use crate::connector::Backoff;
-use crate::interface::Covered;
+use crate::interface::{Covered, SendHandler};
 use crate::lanes::TakenLane;
 use crate::leader_link::LeaderLink;
 use crate::session::{Epoch, Sessions};
@@ -45,6 +45,7 @@ pub(crate) struct Mutator {
     /// Held while responding to a query about unlinked inodes. A response that reports an inode as held must
     /// be committed before the release of that inode, or the release would have no effect.
     pub(crate) unlinked_reply: tokio::sync::Mutex<()>,
+    pub(crate) before_send: OnceLock<SendHandler>,
 }
 
 /// How a mutation ended.
@@ -117,17 +118,54 @@ impl Mutator {
         }
     }
 
-    /// Applies `command`, which has no chunks, in a session that is not the current one yet. Returns whether
-    /// it is known to have taken effect.
-    pub(crate) async fn mutate_first(self: &Arc<Self>, epoch: &Arc<Epoch>, command: Command) -> bool {
-        let Some(lane) = epoch.lanes.take().await else {
-            return false;
-        };
+    /// Applies `command`, which has no chunks, in a session that is not the current one yet. Returns the
+    /// cluster's decision, or `None` if that session has ended first.
+    pub(crate) async fn mutate_first(
+        self: &Arc<Self>,
+        epoch: &Arc<Epoch>,
+        command: Command,
+    ) -> Option<Result<Outcome, FsError>> {
+        let lane = epoch.lanes.take().await?;
         let work = self
             .clone()
             .settle(epoch.clone(), lane, command, Vec::new(), CancellationToken::new());
-        let settled = Box::pin(work).await;
-        matches!(settled, Settled::Decided(verdict) if verdict.value.is_ok())
+        match Box::pin(work).await {
+            Settled::Decided(verdict) => Some(verdict.value),
+            Settled::NotApplied | Settled::Unknown => None,
+        }
+    }
+
+    /// As `outcome_of` of [`crate::Client`].
+    pub(crate) async fn outcome_of(
+        &self,
+        request: RequestId,
+        secret: SessionSecret,
+    ) -> Result<Option<Outcome>, FsError> {
+        let session = request.session;
+        let void = ClientRequest::Mutate(Mutation {
+            request,
+            chunk_low_water: 0,
+            command: void_command(),
+        });
+        let mut backoff = Backoff::new();
+        loop {
+            // This also lets the present stream act for the session.
+            let end = ClientRequest::CloseSessionWithKey { session, secret };
+            let Some(ClientResponse::Session(_)) = self.calls.execute(&end).await else {
+                return Err(FsError::Io);
+            };
+            return match self.calls.execute(&void).await {
+                Some(ClientResponse::Outcome(verdict)) if is_void(&verdict) => Ok(None),
+                Some(ClientResponse::Outcome(verdict)) => Ok(verdict.ok()),
+                Some(ClientResponse::Refused(Refusal::NeverDecided)) => Ok(None),
+                // The stream was replaced between the two calls.
+                Some(ClientResponse::Refused(Refusal::Invalid { .. })) => {
+                    backoff.pause().await;
+                    continue;
+                }
+                _ => Err(FsError::Io),
+            };
+        }
     }
 
     /// Whether an abandoned mutation may still take effect.
@@ -168,6 +206,14 @@ impl Mutator {
                 .filter_map(|chunk| epoch.chunks.claim(chunk.id)),
         );
         let request = lane.request();
+        lane.note_sent();
+        if let Some(recorded) = self
+            .before_send
+            .get()
+            .and_then(|handler| handler(request, epoch.secret))
+        {
+            recorded.await;
+        }
         let chunk_low_water = epoch.chunks.low_water();
         let encode = |command| {
             codec::encode(&ClientRequest::Mutate(Mutation {
@@ -176,7 +222,7 @@ impl Mutator {
                 command,
             }))
         };
-        let void = || encode(Command::single(Operation::ReleaseUnlinked { inodes: Vec::new() }));
+        let void = || encode(void_command());
         let mut call = encode(command);
         let mut given_up: Option<FsError> = None;
         let mut sends = 0;
@@ -279,6 +325,10 @@ impl Mutator {
         }
         try_join_all(puts).await.map(drop)
     }
+}
+
+fn void_command() -> Command {
+    Command::single(Operation::ReleaseUnlinked { inodes: Vec::new() })
 }
 
 /// Whether this is the result of the void command.

@@ -27,7 +27,7 @@ pub(crate) async fn reclaim_locks(
         return wanted;
     }
     let send = |command: Command| async move {
-        command.validate(to).is_ok() && mutator.mutate_first(next, command).await
+        command.validate(to).is_ok() && matches!(mutator.mutate_first(next, command).await, Some(Ok(_)))
     };
     // Usually nobody has touched any of the files.
     let inodes = wanted.clone();

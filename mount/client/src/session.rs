@@ -9,7 +9,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorumfs_proto::{ClientRequest, ClientResponse, FsError, Refusal, SessionId, SessionSecret};
+use parking_lot::Mutex;
+use quorumfs_proto::command::Predecessor;
+use quorumfs_proto::{ClientRequest, ClientResponse, FsError, Refusal, SessionId, SessionSecret, Sha256};
 use tokio::sync::{SetOnce, watch};
 
 use crate::calls::{Calls, describe_reply};
@@ -35,6 +37,14 @@ impl Epoch {
     pub(crate) fn is_lost(&self) -> bool {
         self.lost.initialized()
     }
+
+    fn as_predecessor(&self) -> Predecessor {
+        Predecessor {
+            session: self.session,
+            key: Sha256::of(&self.secret.0),
+            sent: self.lanes.sent(),
+        }
+    }
 }
 
 /// The consecutive sessions of one client.
@@ -42,6 +52,8 @@ impl Epoch {
 pub(crate) struct Sessions {
     description: String,
     current: watch::Sender<Arc<Epoch>>,
+    /// The sessions that are not known to be resumed, and the newest one, which may not be current yet.
+    line: Mutex<(Vec<Predecessor>, Arc<Epoch>)>,
     /// Whether the last session is being ended on purpose.
     is_closing: AtomicBool,
 }
@@ -59,6 +71,7 @@ impl Sessions {
         tracing::info!(session = %epoch.session, "opened a session");
         Ok(Sessions {
             description,
+            line: Mutex::new((Vec::new(), epoch.clone())),
             current: watch::Sender::new(epoch),
             is_closing: AtomicBool::new(false),
         })
@@ -85,7 +98,7 @@ impl Sessions {
     pub(crate) fn mark_lost(&self, epoch: &Epoch, reason: &str) {
         if epoch.lost.set(()).is_ok() {
             if !self.is_closing.load(Ordering::Acquire) {
-                tracing::warn!(session = %epoch.session, reason, "the session was lost; unlinked files and chunks that it held are released");
+                tracing::warn!(session = %epoch.session, reason, "the session was lost");
             }
             epoch.lanes.close();
         }
@@ -105,7 +118,24 @@ impl Sessions {
         let generation = self.current().generation + 1;
         let epoch = open_new(calls, &self.description, generation).await?;
         tracing::warn!(session = %epoch.session, generation, "opened a new session");
+        let (earlier, newest) = &mut *self.line.lock();
+        earlier.push(std::mem::replace(newest, epoch.clone()).as_predecessor());
         Ok(epoch)
+    }
+
+    /// Returns the sessions that the newest one has yet to resume.
+    pub(crate) fn unresumed(&self) -> Vec<Predecessor> {
+        self.line.lock().0.clone()
+    }
+
+    pub(crate) fn set_unresumed(&self, sessions: Vec<Predecessor>) {
+        self.line.lock().0 = sessions;
+    }
+
+    /// Returns the sessions that a successor of the newest one must resume.
+    pub(crate) fn line(&self) -> Vec<Predecessor> {
+        let (earlier, newest) = &*self.line.lock();
+        Vec::from_iter(earlier.iter().cloned().chain([newest.as_predecessor()]))
     }
 
     /// Makes `epoch` the current one.

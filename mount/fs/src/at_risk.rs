@@ -41,11 +41,6 @@ const DESCRIPTIONS: [(Risk, &str); 6] = [
 pub struct AtRisk(AtomicU32);
 
 impl AtRisk {
-    /// Whether anything that applications have written or changed is not committed.
-    pub fn has_uncommitted(&self) -> bool {
-        self.0.load(SeqCst) & (1 << Risk::DirtyData as u32 | 1 << Risk::DeferredChanges as u32) != 0
-    }
-
     /// Describes each present risk.
     pub fn describe(&self) -> Vec<&'static str> {
         let bits = self.0.load(SeqCst);

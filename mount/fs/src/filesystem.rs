@@ -9,6 +9,7 @@ mod callers;
 mod data;
 mod namespace;
 mod open;
+mod safety;
 mod unnamed;
 
 use std::sync::{Arc, Weak};
@@ -60,23 +61,6 @@ const TIDYING_TIME_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of files that [`Filesystem::commit_all`] commits concurrently.
 const CONCURRENT_COMMITS_MAX: usize = 16;
 
-/// How far the commits of a filesystem have come.
-#[derive(Clone, Copy, Debug)]
-pub struct CommitProgress {
-    put_steps: u64,
-    dirty_bytes: u64,
-    oldest_entry: Option<Instant>,
-}
-
-impl CommitProgress {
-    /// Whether anything was sent or committed since `earlier`. New writes are no progress.
-    pub fn exceeds(self, earlier: CommitProgress) -> bool {
-        self.put_steps > earlier.put_steps
-            || self.dirty_bytes < earlier.dirty_bytes
-            || (earlier.oldest_entry.is_some() && self.oldest_entry != earlier.oldest_entry)
-    }
-}
-
 /// A mounted filesystem. The crate documentation describes its components.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct Filesystem<C: Cluster = quorumfs_client::Client> {
@@ -90,6 +74,7 @@ pub struct Filesystem<C: Cluster = quorumfs_client::Client> {
     directories: Directories<C>,
     snapshots: Snapshots<C>,
     pub(crate) reclaimer: Reclaimer<C>,
+    is_disconnected: std::sync::atomic::AtomicBool,
 }
 
 impl<C: Cluster> Filesystem<C> {
@@ -105,6 +90,9 @@ impl<C: Cluster> Filesystem<C> {
         let cluster = &filesystem.mount.cluster;
         cluster.take_leases(Box::new(Recalls(Arc::downgrade(&filesystem))));
         cluster.keep_locks(Box::new(Claimant(Arc::downgrade(&filesystem.mount))));
+        if filesystem.mount.options.saving.is_some() {
+            filesystem.write_back.enable_saving();
+        }
         if filesystem.mount.options.synchronous == Synchronous::Nothing {
             let write_back = Arc::downgrade(&filesystem.write_back);
             cluster.take_writes(Box::new(Holder(write_back, filesystem.mount.options.durability)));
@@ -133,6 +121,7 @@ impl<C: Cluster> Filesystem<C> {
             )),
             directories: Directories::new(mount.clone(), metadata.clone(), pages.clone()),
             snapshots: Snapshots::new(mount.clone(), metadata.clone()),
+            is_disconnected: false.into(),
             reclaimer: Reclaimer::new(mount.clone(), metadata.clone()),
             mount,
             write_back,
@@ -274,6 +263,7 @@ impl<C: Cluster> Filesystem<C> {
             self.reclaimer.release_unlinked().await;
         };
         let _ = tokio::time::timeout(TIDYING_TIME_MAX, tidying).await;
+        self.write_back.tidy_save().await;
         committed.and(self.write_back.report_to_unmount(true))
     }
 
@@ -290,23 +280,6 @@ impl<C: Cluster> Filesystem<C> {
             .collect::<Vec<_>>()
             .await;
         queue.and(results.into_iter().collect())
-    }
-
-    /// Returns a value from which a later one can tell whether commits have made progress.
-    pub fn commit_progress(&self) -> CommitProgress {
-        let oldest_entry = self
-            .mount
-            .leases
-            .lock()
-            .queue
-            .entries()
-            .front()
-            .map(|(at, _)| *at);
-        CommitProgress {
-            put_steps: self.cluster().put_progress().steps(),
-            dirty_bytes: self.dirty_bytes(),
-            oldest_entry,
-        }
     }
 
     /// Like [`Filesystem::commit_all`], but also fails, once, if a change was rejected earlier. For a caller
@@ -335,6 +308,7 @@ impl<C: Cluster> Filesystem<C> {
         if let Some(old) = Instant::now().checked_sub(dirty_age) {
             self.write_back.commit_old_entries(old).await;
         }
+        self.write_back.tidy_save().await;
         self.mount.access_times.commit(self.cluster(), false).await;
         // In this order, because the data of a dirty file becomes an entry without another notification.
         !self.mount.dirty.is_empty() || !self.mount.leases.lock().queue.is_empty()

@@ -10,7 +10,7 @@
 //! | [`handles::dirty::DirtyData`] | uncommitted data, its puts and its memory limit |
 //! | [`Leases`] | cached metadata, and the commands in flight that affect it |
 //! | [`mount::Mount`] | the state that the components below share, and commands that carry file data ([`write::send`]) |
-//! | [`WriteBack`] | deferred changes: admission, ordered commit and rejections |
+//! | [`WriteBack`] | deferred changes: admission, ordered commit, rejections, and their save on the local disk |
 //! | [`commit::Committer`] | when a file is committed; appends |
 //! | [`prefetch::Prefetcher`] | listings, small files and write leases ahead of their use |
 //! | [`Metadata`] | queries and changes of metadata |
@@ -90,8 +90,8 @@ pub use self::caches::page_tail::{Order, Reader};
 pub use self::call_time::spawn_commit;
 pub use self::commit::may_be_first_part;
 pub use self::filesystem::{
-    Allocation, CommitProgress, Destination, Detached, Filesystem, MovedDirectories, NewFile, Opened,
-    PathStep, Stored, Transfer, WritePosition,
+    Allocation, Destination, Detached, Filesystem, MovedDirectories, NewFile, Opened, PathStep, Stored,
+    Transfer, WritePosition,
 };
 pub use self::handles::Handle;
 pub use self::kernel::interrupt;
@@ -108,7 +108,9 @@ pub use self::read::seek::Sought;
 pub use self::state::buffer as write_buffer;
 pub use self::state::recent_lookups::ThreadId;
 pub use self::state::unlinked::UnlinkedBy;
-pub use self::write_back::{DivertedDirectories, RecoveryDirectory, WriteBack};
+pub use self::write_back::{
+    DivertedDirectories, RecoveryDirectory, Safety, Saving, WriteBack, recover_saved_queue,
+};
 pub use quorumfs_client::{Cluster, FreshContent};
 pub use quorumfs_proto::Durability;
 
@@ -157,6 +159,8 @@ pub struct FsOptions {
     pub call_timeout: Option<Duration>,
     /// Where the filesystem publishes what a crash would lose.
     pub at_risk: Option<&'static AtRisk>,
+    /// Where changes are saved that cannot be committed in time; `None` keeps them only in memory.
+    pub saving: Option<Saving>,
 }
 
 impl Default for FsOptions {
@@ -176,6 +180,7 @@ impl Default for FsOptions {
             access_times: false,
             call_timeout: None,
             at_risk: None,
+            saving: None,
         }
     }
 }

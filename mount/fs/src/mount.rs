@@ -15,6 +15,7 @@ use crate::handles::dirty::DirtyData;
 use crate::mount::access_times::AccessTimes;
 use crate::mount::leased::Leases;
 use crate::mount::lock_table::LockTable;
+use crate::state::flights::Flights;
 use crate::state::recent_lookups::RecentLookups;
 use crate::state::space::SpaceReports;
 use crate::state::tenure::Tenures;
@@ -36,6 +37,7 @@ pub(crate) struct Mount<C: Cluster> {
     pub chunks: ChunkCache,
     pub tenures: Tenures,
     pub space: SpaceReports,
+    pub flights: Flights,
 }
 
 impl<C: Cluster> Mount<C> {
@@ -51,6 +53,7 @@ impl<C: Cluster> Mount<C> {
             unlinked: Unlinked::default(),
             tenures: Tenures::default(),
             space: SpaceReports::default(),
+            flights: Flights::default(),
             chunks: ChunkCache::new(options.cache_bytes),
             recent_lookups: RecentLookups::new(options.lookup_grace_ms),
             access_times: AccessTimes::default(),

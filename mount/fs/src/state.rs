@@ -5,6 +5,7 @@ pub(crate) mod base;
 pub mod buffer;
 pub(crate) mod drain_limit;
 pub(crate) mod failures;
+pub(crate) mod flights;
 pub(crate) mod group;
 pub(crate) mod pending;
 pub(crate) mod queue;

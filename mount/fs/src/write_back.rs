@@ -18,7 +18,8 @@
 //! - The queue holds no more than the leases allow, or than the mount can commit in about a second
 //!   ([`crate::state::drain_limit`]).
 //! - The cached state of an inode, if there is any, is its state in the cluster with all entries applied.
-//! - After a crash, a prefix of the entries has taken effect.
+//! - After a crash, a prefix of the entries has taken effect. If the queue was saved on the local disk
+//!   ([`saving`]), the next mount commits the rest ([`replay`]).
 //! - No entry is dropped. If the disks are full, the queue waits. If the cluster rejects an entry, which
 //!   requires an eviction, its data is saved and later entries destroy nothing ([`rejection`]).
 
@@ -27,7 +28,10 @@ mod diversions;
 mod prediction;
 mod recovery;
 mod rejection;
+mod replay;
 mod reports;
+mod saved;
+mod saving;
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
@@ -49,8 +53,12 @@ use quorumfs_runtime::Retry;
 pub use self::diversions::DivertedDirectories;
 use self::recovery::Recovery;
 pub use self::recovery::RecoveryDirectory;
-use self::rejection::Incident;
+use self::rejection::{Incident, IncidentRules};
+pub use self::replay::recover_saved_queue;
 use self::reports::Reports;
+pub use self::saved::Saving;
+pub use self::saving::Safety;
+use self::saving::Saves;
 use crate::at_risk::{Risk, RiskFlag};
 use crate::call_time::{Awaited, Uploads, spawn_commit};
 use crate::kernel::interrupt::interruptible;
@@ -135,6 +143,9 @@ pub struct WriteBack<C: Cluster> {
     /// Where the conflicting data of direct commits is saved, and the tenure in which that began. Taken after
     /// a commit lock.
     direct_recovery: tokio::sync::Mutex<(Option<Tenure>, Recovery)>,
+    /// Those of the incident in `turn`.
+    incident_rules: Arc<Mutex<IncidentRules>>,
+    saves: Saves<C>,
     is_stalled: AtomicBool,
     /// The number of rejected entries on which a later call may have relied.
     rejections: AtomicU64,
@@ -149,9 +160,12 @@ pub struct WriteBack<C: Cluster> {
 
 impl<C: Cluster> WriteBack<C> {
     pub(crate) fn new(mount: Arc<Mount<C>>) -> Self {
+        let turn = Turn::default();
         WriteBack {
             recovery: RecoveryDirectory::new(mount.clone()),
-            turn: tokio::sync::Mutex::default(),
+            incident_rules: turn.incident.rules.clone(),
+            saves: Saves::default(),
+            turn: turn.into(),
             direct_recovery: tokio::sync::Mutex::default(),
             is_stalled: AtomicBool::default(),
             rejections: AtomicU64::default(),
@@ -496,6 +510,7 @@ impl<C: Cluster> WriteBack<C> {
         Entries {
             operations: operations.collect(),
             through,
+            appended: 0,
         }
     }
 

@@ -87,16 +87,24 @@ pub struct FuseAdapter<C: Cluster> {
     pub(super) appends: Arc<AppendOrder>,
     pub(super) rollbacks: Arc<Rollbacks>,
     /// Whether sync(2) commits this mount.
-    pub(crate) has_sync_listener: Option<&'static AtomicBool>,
+    pub(crate) has_sync_listener: Arc<AtomicBool>,
 }
 
 /// The filesystem that fuser owns. INIT needs only `access`, so the adapter can follow once the cluster has
 /// been reached.
 pub(super) struct AdapterSlot<C: Cluster> {
     pub(super) access: Access,
-    /// Whether the kernel can map a handle that bypasses its page cache.
-    pub(super) maps_direct_handles: bool,
+    pub(super) capabilities: Capabilities,
     pub(super) adapter: Arc<OnceLock<FuseAdapter<C>>>,
+}
+
+/// What only some kernels can do.
+#[derive(Default)]
+pub(super) struct Capabilities {
+    /// Whether a handle that bypasses the page cache can be mapped.
+    pub(super) maps_direct_handles: bool,
+    /// Whether syncfs(2) reaches the mount.
+    pub(super) has_syncfs: bool,
 }
 
 impl<C: Cluster> std::ops::Deref for AdapterSlot<C> {
@@ -200,7 +208,7 @@ impl<C: Cluster> FuseAdapter<C> {
             payloads: WaitingPayloads::new(),
             appends: Arc::default(),
             rollbacks: Arc::default(),
-            has_sync_listener: None,
+            has_sync_listener: Arc::default(),
         }
     }
 
@@ -284,6 +292,9 @@ impl<C: Cluster> FuseAdapter<C> {
         work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
         respond: impl FnOnce(Reply, Value) + Send + 'static,
     ) {
+        if self.filesystem.is_disconnected() {
+            return reply.refuse(Errno::ENOTCONN);
+        }
         let began = Instant::now();
         let resolves_path = matches!(
             verb,
@@ -333,6 +344,7 @@ impl<C: Cluster> FuseAdapter<C> {
                 call.end(verb, bytes);
             }
             match done {
+                Some(Ok(_)) if filesystem.is_disconnected() => reply.refuse(Errno::ENOTCONN),
                 Some(Ok(value)) => respond(reply, value),
                 Some(Err(error)) => {
                     reply.refuse(errno(error));

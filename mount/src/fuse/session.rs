@@ -10,7 +10,7 @@ use fuser::{Config, InitFlags, KernelConfig, Session, SessionACL};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use tokio::sync::oneshot;
 
-use super::adapter::{AdapterSlot, FuseAdapter};
+use super::adapter::{AdapterSlot, Capabilities, FuseAdapter};
 use super::notifications::Notifications;
 use super::waiting;
 use crate::options::Access;
@@ -43,7 +43,7 @@ impl<C: Cluster> KernelSession<C> {
         let adapter = Arc::default();
         let slot = AdapterSlot {
             access,
-            maps_direct_handles: false,
+            capabilities: Capabilities::default(),
             adapter: Arc::clone(&adapter),
         };
         let session = Session::from_fd(slot, device.try_clone()?, acl, config)?;
@@ -103,9 +103,11 @@ fn check_unmounted(mut device: File) -> io::Result<()> {
 /// half empty.
 const BACKGROUND_REQUESTS_MAX: u16 = 128;
 
-/// Selects the capabilities and request limits of the connection. Returns whether handles that bypass the
-/// page cache can be mapped.
-pub(super) fn negotiate(config: &mut KernelConfig, access: Access) -> io::Result<bool> {
+/// A capability of FUSE 7.47, which fuser does not name yet.
+const FUSE_HAS_SYNCFS: InitFlags = InitFlags::from_bits_retain(1 << 44);
+
+/// Selects the capabilities and request limits of the connection.
+pub(super) fn negotiate(config: &mut KernelConfig, access: Access) -> io::Result<Capabilities> {
     // FUSE_ATOMIC_O_TRUNC is left out, so that the kernel truncates only after checking that the file is not
     // being executed. OPEN and CREATE therefore never need their `kill_suid_gid` flag.
     let wanted = InitFlags::FUSE_PARALLEL_DIROPS
@@ -136,5 +138,13 @@ pub(super) fn negotiate(config: &mut KernelConfig, access: Access) -> io::Result
     if background.is_err() || write.is_err() {
         return Err(io::Error::other("fuser rejected the request limits"));
     }
-    Ok(!missing.is_some_and(|missing| missing.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)))
+    Ok(Capabilities {
+        maps_direct_handles: !missing
+            .is_some_and(|missing| missing.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)),
+        // The kernel honours the request only if root has opened the device. fuser accepts any flag that it
+        // does not know.
+        has_syncfs: nix::unistd::geteuid().is_root()
+            && config.capabilities().contains(FUSE_HAS_SYNCFS)
+            && config.add_capabilities(FUSE_HAS_SYNCFS).is_ok(),
+    })
 }

@@ -86,6 +86,8 @@ pub struct MountOptions {
     pub gid: Option<u32>,
     /// `identity-file=FILE`: keeps the identity, and thus a fence, for later mounts.
     pub identity_file: Option<PathBuf>,
+    /// `recover=QUEUE`: stores the data of this saved queue among the recovered files, instead of mounting.
+    pub recover: Option<PathBuf>,
     /// `log-file=FILE`
     pub log_file: Option<PathBuf>,
     /// `cache_ms=N`: minimum time that the kernel caches names and attributes. Changes by other mounts may
@@ -131,6 +133,7 @@ impl Default for MountOptions {
             uid: None,
             gid: None,
             identity_file: None,
+            recover: None,
             log_file: None,
             kernel_cache: Duration::ZERO,
             cache_directory: None,
@@ -302,6 +305,7 @@ impl MountOptions {
             "uid" => self.uid = id()?,
             "gid" => self.gid = id()?,
             "identity-file" | "identity_file" => self.identity_file = path()?,
+            "recover" => self.recover = path()?,
             "log-file" | "log_file" => self.log_file = path()?,
             // The kernel always checks permissions, and the type is always fuse.quorumfs.
             "default_permissions" => plain()?,

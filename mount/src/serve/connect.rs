@@ -1,22 +1,20 @@
-//! Connects to the cluster, resolves the root directory and builds the filesystem. This module never touches
-//! the mount point.
+//! Connects to the cluster, resolves the root directory, builds the filesystem, and commits what earlier
+//! mounts have saved. This module never touches the mount point.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
 use quorumfs_client::{Client, ClientOptions, ConnectError, DiskCache};
-use quorumfs_fs::{AtRisk, Cluster as _, Durability, Filesystem, FsOptions, Synchronous};
+use quorumfs_fs::{AtRisk, Cluster as _, Durability, Filesystem, FsOptions, Saving, Synchronous};
 use quorumfs_proto::command::AttributeChanges;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
 use quorumfs_runtime::{Step, Tasks};
 
 use crate::fuse::FuseAdapter;
-use crate::guard::Guard;
-use crate::mountpoint::MountPoint;
 use crate::options::{CACHE_BYTES_MAX, MountRequest};
 
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -27,6 +25,17 @@ pub(super) struct Connected {
     pub(super) adapter: FuseAdapter<Client>,
     /// Whether the token permits only reading.
     pub(super) is_read_only: bool,
+}
+
+/// What the filesystem needs to know of the machine that it runs on.
+pub(super) struct ThisMachine<'a> {
+    pub(super) mount_point: &'a Path,
+    /// The directory of the saved queues.
+    pub(super) queues: Option<PathBuf>,
+    pub(super) credential: String,
+    /// Whether the sync listener was wanted, but cannot work.
+    pub(super) misses_sync: bool,
+    pub(super) at_risk: &'static AtRisk,
 }
 
 pub(super) fn open_disk_cache(directory: &Path, bytes_max: Option<u64>) -> anyhow::Result<DiskCache> {
@@ -41,12 +50,19 @@ pub(super) fn open_disk_cache(directory: &Path, bytes_max: Option<u64>) -> anyho
 pub(super) async fn connect(
     request: &MountRequest,
     options: ClientOptions,
-    guard: &Guard,
+    machine: ThisMachine<'_>,
 ) -> anyhow::Result<Connected> {
-    let tasks = options.tasks.clone();
     if let Some(tls) = &options.tls {
-        tls.follow_files(&tasks);
+        tls.follow_files(&options.tasks);
     }
+    // For the clients of replays, which leave the local files to this one.
+    let further = ClientOptions {
+        address_file: None,
+        authority_file: None,
+        disk_cache: None,
+        waits: None,
+        ..options.clone()
+    };
     let client = match (Client::connect(options).await, &request.options.identity_file) {
         (Err(ConnectError::Fenced), Some(file)) => bail!(
             "an administrator has fenced this mount or its machine, so its services may now run on another machine; make \
@@ -56,11 +72,7 @@ pub(super) async fn connect(
         ),
         (connected, _) => connected.context("cannot mount")?,
     };
-    let building = async {
-        let connected = build(request, client.clone(), tasks, guard.at_risk()).await?;
-        guard.learn_settings(&client).await;
-        Ok(connected)
-    };
+    let building = build(request, client.clone(), further, machine);
     let built = unless_silent(&client, request, building).await;
     if built.is_err() {
         // Otherwise the cluster would list this attempt as a mount that may return.
@@ -88,9 +100,10 @@ pub(super) async fn unless_silent<T>(
 async fn build(
     request: &MountRequest,
     client: Client,
-    tasks: Arc<Tasks>,
-    at_risk: &'static AtRisk,
+    mut options: ClientOptions,
+    machine: ThisMachine<'_>,
 ) -> anyhow::Result<Connected> {
+    let tasks = options.tasks.clone();
     let scope = client.scope();
     let top = scope.map_or(InodeNumber::ROOT, |scope| scope.root);
     // A deleted directory remains without links until every mount has released it.
@@ -109,12 +122,21 @@ async fn build(
         None => top,
     };
     let root = resolve_root(&client, top, &request.spec.subdirectory).await?;
-    let durability = choose_durability(&client, request).await;
+    let queues = machine.queues.filter(|_| request.options.snapshot.is_none());
+    let saving = queues.map(|location| Saving {
+        location,
+        mount_point: machine.mount_point.to_owned(),
+        credential: machine.credential,
+        cluster: client.cluster(),
+        description: options.description.clone(),
+    });
+    let durability = choose_durability(&client, request, machine.misses_sync).await;
     let defaults = FsOptions::default();
     let filesystem = Filesystem::with_leases(
         client.clone(),
         FsOptions {
-            at_risk: Some(at_risk),
+            at_risk: Some(machine.at_risk),
+            saving,
             call_timeout: request.options.call_timeout,
             durability,
             synchronous: request.synchronous(),
@@ -133,6 +155,9 @@ async fn build(
         &tasks,
     );
     start_heartbeat(&filesystem, &tasks);
+    // The configured nodes may be gone.
+    options.addresses.splice(..0, client.leader());
+    filesystem.replay_saved_queues(options).await;
 
     let mut adapter = FuseAdapter::new(
         Arc::clone(&filesystem),
@@ -197,9 +222,9 @@ fn start_heartbeat(filesystem: &Arc<Filesystem<Client>>, tasks: &Arc<Tasks>) {
 }
 
 /// Returns the description of this mount that administrators see in the list of sessions.
-pub(super) fn description(mount_point: &MountPoint, identity: crate::identity::Identity) -> String {
+pub(super) fn description(mount_point: &Path, identity: crate::identity::Identity) -> String {
     let host = quorumfs_runtime::this_machine::host_name().unwrap_or_else(|_| "unknown host".to_owned());
-    let location = format!("{host}:{}", mount_point.path().display());
+    let location = format!("{host}:{}", mount_point.display());
     identity.mount.describe(
         &location,
         env!("CARGO_PKG_VERSION"),
@@ -232,7 +257,7 @@ async fn resolve_root(client: &Client, top: InodeNumber, path: &[Name]) -> anyho
 }
 
 /// Returns the durability of the mount and logs it. `sync` and `dirsync` override `durability=fsync`.
-async fn choose_durability(client: &Client, request: &MountRequest) -> Durability {
+async fn choose_durability(client: &Client, request: &MountRequest, misses_sync: bool) -> Durability {
     let (durability, reason) = match (request.synchronous(), request.options.durability) {
         (Synchronous::Everything, _) => (
             Durability::Close,
@@ -243,6 +268,9 @@ async fn choose_durability(client: &Client, request: &MountRequest) -> Durabilit
             ", dirsync: every change of a directory is durable on return",
         ),
         (Synchronous::Nothing, Some(chosen)) => (chosen, ""),
+        (Synchronous::Nothing, None) if misses_sync => {
+            (Durability::Close, ", because plain `sync` commits nothing")
+        }
         // If the query fails, use the safer mode.
         (Synchronous::Nothing, None) => (
             client.ask(Query::durability()).await.unwrap_or(Durability::Close),

@@ -15,16 +15,20 @@ use futures::TryFutureExt as _;
 use nix::mount::MsFlags;
 use quorumfs_client::{Client, ClientOptions};
 use quorumfs_fs::AccessTime;
+use quorumfs_runtime::saved_queues;
 use tokio::sync::mpsc;
 
 use super::Service;
-use super::connect::{Connected, claim_root, connect, description, open_disk_cache, unless_silent};
-use crate::contact::Contact;
+use super::connect::{
+    Connected, ThisMachine, claim_root, connect, description, open_disk_cache, unless_silent,
+};
+use crate::contact::{Contact, outside_mounts};
 use crate::daemon::Readiness;
 use crate::fuse::KernelSession;
 use crate::guard::Guard;
 use crate::mountpoint::{BareDirectory, MountPoint, Mounted, Urgency};
 use crate::options::{Access, MountRequest, NO_TIMEOUT};
+use crate::sync_listener::SyncListener;
 
 /// With `mount-timeout=none`, the command returns after this time. It is long enough for a running cluster to
 /// refuse the mount.
@@ -120,7 +124,7 @@ impl Startup<'_> {
         let request = self.request;
         let mount_point = self.mount_point;
         let is_permanent = request.mount_timeout == NO_TIMEOUT;
-        // These three access the local disk, which must happen before the mount can be in the way.
+        // These access the local disk, which must happen before the mount can be in the way.
         let address_file = contact.address_file(mount_point.path());
         let disk_cache = match &request.options.cache_directory {
             Some(path) => Some(Arc::new(open_disk_cache(path, request.options.cache_bytes)?)),
@@ -129,10 +133,31 @@ impl Startup<'_> {
         let bare = is_permanent
             .then(|| BareDirectory::open(mount_point.path()))
             .flatten();
+        let queues =
+            saved_queues::location().and_then(|location| outside_mounts(&location, mount_point.path()));
+        if queues.is_none() {
+            tracing::warn!(
+                "changes cannot be saved on this machine during an outage; set {} to a local directory",
+                saved_queues::VARIABLE
+            );
+        }
+        let listener = Arc::new(SyncListener::default());
+        let misses_sync = request.options.listens_for_sync
+            && listener
+                .start()
+                .inspect_err(|error| tracing::warn!("plain `sync` commits nothing on this mount; use `quorumfs sync PATH`. Cause: {error:#}"))
+                .is_err();
+        let machine = ThisMachine {
+            mount_point: mount_point.path(),
+            queues,
+            credential: contact.credential,
+            misses_sync,
+            at_risk: self.guard.at_risk(),
+        };
         let options = ClientOptions {
             addresses: contact.addresses,
             address_file,
-            description: description(mount_point, contact.identity),
+            description: description(mount_point.path(), contact.identity),
             call_timeout: request.options.call_timeout,
             connect_timeout: request.mount_timeout,
             waits: Some(waits),
@@ -142,8 +167,8 @@ impl Startup<'_> {
             disk_cache,
             ..ClientOptions::default()
         };
-        let connecting = connect(request, options, self.guard);
-        let (connected, mounted, session);
+        let connecting = connect(request, options, machine);
+        let (mut connected, mounted, session);
         if is_permanent || mount_point.has_dead_mount() {
             (mounted, session) = self.mount(request.options.flags)?;
             if is_permanent {
@@ -170,9 +195,10 @@ impl Startup<'_> {
         if let Some(Err(error)) = bare.map(BareDirectory::make_immutable) {
             tracing::warn!(%error, "cannot make the directory below the mount immutable; it is writable while nothing is mounted");
         }
-        self.guard
-            .commit_on_sync(Arc::clone(&connected.filesystem))
-            .context("cannot serve the mount")?;
+        listener
+            .filesystem
+            .get_or_init(|| Arc::clone(&connected.filesystem));
+        connected.adapter.has_sync_listener = Arc::clone(&listener.is_on);
         self.serve(connected, mounted, session)
     }
 
@@ -206,7 +232,7 @@ impl Startup<'_> {
 
     fn serve(
         &self,
-        mut connected: Connected,
+        connected: Connected,
         mounted: Mounted,
         session: KernelSession<Client>,
     ) -> anyhow::Result<Service<Client>> {
@@ -217,7 +243,6 @@ impl Startup<'_> {
         } else if flags.contains(MsFlags::MS_STRICTATIME) {
             *access_time.lock() = AccessTime::Strict;
         }
-        connected.adapter.has_sync_listener = Some(self.guard.has_sync_listener());
         let ended = session
             .serve(connected.adapter)
             .context("cannot serve the mount")?;

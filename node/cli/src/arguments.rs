@@ -158,6 +158,11 @@ pub enum Command {
     Share(ShareArgs),
     /// Remove files, links and directories.
     Rm(RmArgs),
+    /// Commit all changes of a mount, and wait until the cluster has them.
+    ///
+    /// This includes files that are still open. Unlike plain `sync`, it never settles for the local disk: it
+    /// waits while the cluster is unreachable, and fails if a change was lost or rejected.
+    Sync(crate::commands::sync::SyncArgs),
     /// List snapshots (the default), or create, delete, schedule and back them up.
     ///
     /// A snapshot covers the entire filesystem. In a mount, every directory exposes its snapshots under

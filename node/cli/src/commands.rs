@@ -31,6 +31,7 @@ pub mod share;
 pub mod snapshot;
 pub mod status;
 pub mod stolen;
+pub mod sync;
 pub mod tls;
 pub mod token;
 pub mod top;

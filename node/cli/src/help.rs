@@ -14,7 +14,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
         "Monitor and check",
         &["status", "top", "verify", "audit", "webhook", "debug", "bench"],
     ),
-    ("Files", &["ls", "du", "get", "put", "rm", "share", "quota"]),
+    (
+        "Files",
+        &["ls", "du", "get", "put", "rm", "sync", "share", "quota"],
+    ),
     (
         "Snapshots and backups",
         &["snapshot", "history", "restore", "backup"],
@@ -31,7 +34,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
 ];
 
 /// Each example appears in the help of the command that it runs.
-const EXAMPLES: [&str; 37] = [
+const EXAMPLES: [&str; 38] = [
     "init a b c",
     "init a b --witness c",
     "invite d",
@@ -45,6 +48,7 @@ const EXAMPLES: [&str; 37] = [
     "get projects/plan.odt .",
     "put plan.odt projects/",
     "rm -r projects/drafts",
+    "sync /mnt/shared",
     "share projects/plan.odt --expires 2d",
     "quota set projects --bytes 100GiB",
     "snapshot create before-upgrade",

@@ -32,7 +32,7 @@ use commands::debug::{self, DebugAction};
 use commands::{
     audit, backup, bench, completions, disk, doctor, du, get, history, init, invite, join, kubernetes,
     layout, leave, ls, machines, man, members, mounts, public, put, quota, restore, rm, settings, share,
-    snapshot, status, stolen, tls, token, top, verify, volume_plugin, webhook,
+    snapshot, status, stolen, sync, tls, token, top, verify, volume_plugin, webhook,
 };
 
 const VERSION: &str = quorumfs_macros::version!();
@@ -94,6 +94,9 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
     let connection = &arguments.connection;
     let json = arguments.json;
     let node = || Node::of(connection);
+    if matches!(arguments.command, Command::Status) {
+        sync::name_saved_queues();
+    }
     match &arguments.command {
         Command::Status if connection.has_only_mounts() => return Ok(status::show_mounts(json)),
         Command::History(wanted) if connection.has_only_mounts() => {
@@ -141,6 +144,7 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Audit(wanted) => return audit::run(&node()?, wanted.last, json),
         Command::Webhook { action } => webhook::run(&node()?, action.as_ref(), json)?,
         Command::Doctor => return doctor::run(&connection.config, json),
+        Command::Sync(wanted) => sync::run(wanted)?,
         Command::Bench(wanted) => bench::run(wanted, json)?,
         // A debug bundle is useful even without a node.
         Command::Debug {

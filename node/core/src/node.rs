@@ -12,8 +12,7 @@ use quorumfs_api::health::ClusterHealth;
 use quorumfs_api::membership::check_spelling;
 use quorumfs_api::metrics::{ClusterIndicators, MetricsReport};
 use quorumfs_api::time::rfc3339;
-use quorumfs_proto::durability::RECOVERY_DIRECTORY;
-use quorumfs_proto::{FileKind, InodeNumber, Member, Name};
+use quorumfs_proto::{Member, Name};
 use tokio::sync::Notify;
 
 use quorumfs_consensus::Consensus;
@@ -186,17 +185,23 @@ impl Components {
         }
     }
 
-    /// Returns the number of entries in the recovery directory, according to this node's own metadata. A
+    /// Returns the number of entries in all recovery directories, according to this node's own metadata. A
     /// query through a session would need a quorum, and could wait for the write leases of a silent mount.
     fn recovered_incidents(&self) -> u64 {
+        let directories = self.context.view().recovery_directories();
+        directories.iter().map(|(_, incidents)| incidents).sum()
+    }
+
+    /// Returns the paths of the first few recovery directories that have incidents.
+    fn recovery_paths(&self) -> Vec<String> {
+        const PATHS_MAX: usize = 5;
+        let view = self.context.view();
+        let directories = view.recovery_directories().into_iter().take(PATHS_MAX);
         // Unreadable metadata is reported elsewhere, by `Node::trouble`.
-        let Ok(name) = Name::new(RECOVERY_DIRECTORY) else {
-            return 0;
-        };
-        match self.context.view().lookup(InodeNumber::ROOT, &name) {
-            Ok(found) if found.kind == FileKind::Directory => found.size,
-            _ => 0,
-        }
+        let paths = directories.filter_map(|(directory, _)| view.directory_path(directory, &[]).ok()?);
+        paths
+            .map(|path| path.iter().map(|name| format!("/{name}")).collect())
+            .collect()
     }
 }
 
@@ -308,6 +313,7 @@ impl Node {
                 space: parts.space.figures(),
             }),
             lost_chunks: parts.lost_chunks().ids.len() as u64,
+            recovery_paths: parts.recovery_paths(),
             recovered_incidents: parts.recovered_incidents(),
             rebalance: has_data.then(|| parts.rebalancer.progress()).flatten(),
             backups: parts.backup_jobs(),

@@ -42,6 +42,7 @@ impl LogCommand {
             LogBody::OpenSession { .. }
             | LogBody::EndSession { .. }
             | LogBody::ExpireSession { .. }
+            | LogBody::DropDormantHolds(_)
             | LogBody::CloseSession { .. }
             | LogBody::FenceMount { .. }
             | LogBody::WriteLeases { .. }
@@ -425,6 +426,10 @@ pub enum LogBody {
     /// [`level::SHARES`](crate::level::SHARES) on.
     #[display("change the webhook")]
     SetWebhook(Option<String>),
+    /// Gives up the unlinked files that an expired session keeps for its mount, because space is low. From
+    /// [`level::RESUMPTION`](crate::level::RESUMPTION) on.
+    #[display("release the unlinked files of the session {_0}")]
+    DropDormantHolds(SessionId),
 }
 
 /// Bytes that move to a new chunk, and where the extents that refer to them are.

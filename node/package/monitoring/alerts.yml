@@ -27,7 +27,7 @@ groups:
         expr: max by (job) (quorumfs_recovered_incidents) > 0
         labels: { severity: warning }
         annotations:
-          summary: A mount saved changes that it could not apply in /quorumfs-recovered
+          summary: A mount saved changes that it could not apply in a directory quorumfs-recovered
           description: As root, move back the files that you want to keep, then remove the directory.
       - alert: QuorumFSBackupOverdue
         expr: min by (job, backup) (quorumfs_backup_overdue) == 1

@@ -57,8 +57,10 @@ pub struct Facts {
     pub space_advice: Option<String>,
     /// Chunks of which no node has an intact replica.
     pub lost_chunks: u64,
-    /// Entries of the recovery directory: one for each incident in which a mount stored files there.
+    /// Entries of the recovery directories: one for each incident in which a mount stored files there.
     pub recovered_incidents: u64,
+    /// The paths of the first few of these directories.
+    pub recovery_paths: Vec<String>,
     /// The backup jobs.
     pub backups: Vec<BackupJobView>,
     /// The state of the rebalance, if there is file data to move.
@@ -328,9 +330,9 @@ impl Facts {
         problems
     }
 
-    fn recovered_files(&self) -> Option<Finding<'static>> {
-        let incidents = self.recovered_incidents;
-        (incidents > 0).then_some(Finding::RecoveredFiles { incidents })
+    fn recovered_files(&self) -> Option<Finding<'_>> {
+        let (incidents, paths) = (self.recovered_incidents, &self.recovery_paths);
+        (incidents > 0).then_some(Finding::RecoveredFiles { incidents, paths })
     }
 
     /// A node without a leader may have missed the last successes.

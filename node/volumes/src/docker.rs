@@ -145,6 +145,7 @@ impl Plugin {
             if let Some(name) = catalog.own_volume(&token)
                 && unmounted.is_none_or(|only| *only == name)
                 && let Some(_turn) = self.host.turns.of(&name).try_lock_for(timeout)
+                && !self.commits_saved_queue(&name, &token.id)?
                 && let Some(single) = catalog.single(&name)?
             {
                 if single.own_token_name()? != token.name {
@@ -162,6 +163,17 @@ impl Plugin {
             }
         }
         Ok(())
+    }
+
+    /// If the volume has a saved queue of the valid token `id`, makes sure that a mount is committing it, and
+    /// returns true. Without users, that mount is tidied up afterwards.
+    fn commits_saved_queue(&self, name: &VolumeName, id: &str) -> anyhow::Result<bool> {
+        let is_waiting = self.host.has_token(name, id) && self.host.has_saved_queue(name);
+        if is_waiting {
+            self.host
+                .acquire(name, None, || self.host.mount(name, "defaults"))?;
+        }
+        Ok(is_waiting)
     }
 
     fn protect_asked(&self, catalog: &Catalog) -> anyhow::Result<()> {
@@ -407,14 +419,23 @@ impl Plugin {
             let catalog = self.catalog(Duration::ZERO)?;
             if let Some(single) = catalog.single(name)? {
                 catalog.protect(name, true)?;
+                // A new token could not commit the saved queue. A worker that has held the volume since would
+                // have revoked the old one.
+                if matches!(token_status, TokenStatus::Valid)
+                    && self.host.has_saved_queue(name)
+                    && single.holder()? == Some(quorumfs_runtime::this_machine::host_name()?)
+                {
+                    return self.host.mount(name, "defaults");
+                }
                 self.host.store(name, &single.take(&self.drafts)?)?;
             } else {
                 // A valid token is kept, so that a start changes nothing in a cluster that may be full.
                 if let (TokenStatus::Valid, Some(string)) = (token_status, self.host.mount_string(name)) {
                     self.host
                         .store(name, &catalog.cluster.directions()?.apply(&string))?;
-                    if self.host.mount(name, "defaults").is_ok() {
-                        return Ok(());
+                    match self.host.mount(name, "defaults") {
+                        Err(_) if !self.host.has_saved_queue(name) => {}
+                        mounted => return mounted,
                     }
                 }
                 catalog.renew_token(name, |string| self.host.store(name, string))?;

@@ -31,6 +31,7 @@ use quorumfs_runtime::atomic_file::{self, Flush, ORDINARY, PRIVATE};
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::mount_table::{self, Mount};
 use quorumfs_runtime::processes;
+use quorumfs_runtime::saved_queues::{self, SavedQueue};
 
 use super::binds;
 use super::cluster::Cluster;
@@ -168,6 +169,18 @@ impl Host {
             .is_some_and(|string| token_id(&string.token) == Some(id))
     }
 
+    /// Whether changes of the volume's last mount wait on the local disk. Only a mount with the stored token
+    /// can commit them.
+    pub fn has_saved_queue(&self, name: &VolumeName) -> bool {
+        self.mount_string(name).is_some_and(|string| {
+            let credential = saved_queues::credential(Some(&string.token));
+            let mount_point = self.path(name, MOUNT_POINT);
+            SavedQueue::all()
+                .iter()
+                .any(|saved| saved.awaits(&mount_point, &credential))
+        })
+    }
+
     /// Whether the process of the volume's last mount has exited. The cluster learns that only when the
     /// session expires, if the mount has ended during an outage or with the machine.
     pub fn has_exited(&self, name: &VolumeName) -> bool {
@@ -281,6 +294,8 @@ impl Host {
                     .arg(&mount.path),
                 COMMIT_TIMEOUT,
             ) {
+                // At shutdown, the helper only waits until the changes are saved.
+                Ok(Some(_)) if self.has_saved_queue(name) => return Ok(Unmount::Committing),
                 Ok(Some(_)) => {}
                 Ok(None) => return Ok(Unmount::Committing),
                 Err(error) => match self.detach_if_broken(name)? {

@@ -12,6 +12,9 @@ use utoipa::ToSchema;
 pub const ACTIVITY_ATTRIBUTE: &str = "system.quorumfs.activity";
 /// The virtual attribute of a mount's root that is `on` if sync(2) commits the mount, and otherwise `off`.
 pub const SYNC_LISTENER_ATTRIBUTE: &str = "system.quorumfs.sync_listener";
+
+/// Reading this extended attribute of anything in a mount commits all changes of that mount.
+pub const SYNC_ATTRIBUTE: &std::ffi::CStr = c"user.quorumfs.sync";
 /// A mount collects its activity until the attribute has not been read for this many seconds.
 pub const ACTIVITY_IDLE_S_MAX: u64 = 10;
 /// The shortest period of an [`Activity`], in seconds. Within it, all readers get the previous one.

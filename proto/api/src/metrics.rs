@@ -100,7 +100,7 @@ pub struct ClusterIndicators {
     pub recovery_seconds_to_go: Option<u64>,
     /// Missing chunks that no node has, as confirmed by all nodes.
     pub lost_chunks: u64,
-    /// Entries of `/quorumfs-recovered`: one for each incident in which a mount stored files there.
+    /// Entries of the recovery directories: one for each incident in which a mount stored files there.
     pub recovered_incidents: u64,
     /// The backup jobs, as in `/status`.
     pub backups: Vec<crate::backups::BackupJobView>,

@@ -19,6 +19,14 @@ pub fn state_home() -> Option<PathBuf> {
     path_in("XDG_STATE_HOME").or_else(|| Some(path_in("HOME")?.join(".local/state")))
 }
 
+/// Like [`state_home`], but `/var/lib` for root.
+pub fn state_directory() -> Option<PathBuf> {
+    if nix::unistd::geteuid().is_root() {
+        return Some("/var/lib".into());
+    }
+    state_home()
+}
+
 /// Turns the error for a missing file into `None`.
 pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {

@@ -13,6 +13,7 @@ pub mod mount_table;
 pub mod pasted;
 pub mod processes;
 pub mod retry;
+pub mod saved_queues;
 mod tasks;
 pub mod this_machine;
 pub mod tls;

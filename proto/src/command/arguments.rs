@@ -202,3 +202,14 @@ pub enum NewKind {
     /// A block device with this device number.
     BlockDevice(u32),
 }
+
+/// An earlier session of a mount, as the mount remembers it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Predecessor {
+    /// Its ID.
+    pub session: crate::SessionId,
+    /// The digest of its secret.
+    pub key: crate::Sha256,
+    /// For each lane that was used, the last sequence number that may have been sent.
+    pub sent: Vec<u64>,
+}

@@ -98,6 +98,7 @@ impl Operation {
             Operation::Locks { .. } => it.since(level::LOCKS),
             Operation::ReclaimLocks { .. } => it.since(level::ABSENCES),
             Operation::ReclaimSharedLocks { .. } => it.since(level::FAILOVER),
+            Operation::Resume(_) => it.since(level::RESUMPTION),
             Operation::Accessed { .. } => it.since(level::RANGES),
             Operation::SetQuota { .. } => it.since(level::QUOTAS),
             Operation::RebindScopes(_) | Operation::EndScope(_) => it.since(level::IDENTITIES),

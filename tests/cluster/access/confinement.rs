@@ -576,6 +576,13 @@ impl Clients {
         outside.push(Command::single(Operation::ReclaimLocks { from, inodes }));
         let files = vec![(b.file, Vec::new())];
         outside.push(Command::single(Operation::ReclaimSharedLocks { from, files }));
+        outside.push(Command::single(Operation::Resume(vec![
+            quorumfs_proto::command::Predecessor {
+                session: from,
+                key: quorumfs_proto::Sha256::of(&SECRET.0),
+                sent: vec![u64::MAX],
+            },
+        ])));
         let creation = Operation::DeferredCreation {
             at: Default::default(),
             inode: b.file,

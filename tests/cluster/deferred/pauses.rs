@@ -269,30 +269,19 @@ fn create_a_file_that_both_create(scenario: &Scenario<'_>) -> Change {
         (metadata.uid(), metadata.gid(), metadata.mode() & 0o7777)
     };
     assert_eq!(owner_and_mode(&recovered), (OWNER, OWNER + 1, 0o604));
-    for directory in recovered
-        .ancestors()
-        .skip(1)
-        .take_while(|path| path.starts_with(RECOVERED))
-    {
-        assert_eq!(
-            owner_and_mode(directory),
-            (0, 0, 0o700),
-            "{}",
-            directory.display()
-        );
-    }
-    let read_as_stranger = |path: &Path| {
+    let read_as = |user: u32, path: &Path| {
         format!(
-            "cd '{}'; setpriv --reuid 4321 --regid 4321 --clear-groups cat '{}'",
+            "cd '{}'; setpriv --reuid {user} --regid {user} --clear-groups cat '{}'",
             scenario.other.directory().display(),
             path.display()
         )
     };
     assert_eq!(
-        shell(&read_as_stranger(&scenario.directory.join("public"))),
+        shell(&read_as(4321, &scenario.directory.join("public"))),
         "public"
     );
-    let refusal = shell_fails(&read_as_stranger(&recovered));
+    assert_eq!(shell(&read_as(OWNER, &recovered)), "paused");
+    let refusal = shell_fails(&read_as(4321, &recovered));
     assert!(refusal.contains("Permission denied"), "{refusal}");
     change
 }

@@ -6,11 +6,13 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use nix::mount::{MntFlags, umount2};
-use nix::sys::signal::Signal;
-use quorumfs_tests::environment::{Finally, HANG, binary, wait_for};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use quorumfs_tests::environment::{Finally, HANG, binary, tool, wait_for};
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::posix::{self, write_closed, write_synced};
 use quorumfs_tests::process::has_exited;
@@ -22,8 +24,8 @@ use serde_json::Value;
 
 const LOCK: &str = "sync";
 const EVICTION: Duration = Duration::from_secs(5);
-/// The guard's message when `sync` gives up. The number of seconds follows.
-const GIVES_UP: &str = "there has been no progress for ";
+/// The mount's message when the listener has not waited for it.
+const GAVE_UP: &str = "did not respond in time";
 
 /// Calls sync(2), and returns how long it took.
 #[track_caller]
@@ -37,21 +39,6 @@ fn sync() -> Duration {
     }
     eprintln!("measured: sync took {:?}", start.elapsed());
     start.elapsed()
-}
-
-/// Whether the kernel tells FUSE about sync(2). If not, says that the test is skipped.
-fn is_supported() -> bool {
-    let release = fs::read_to_string("/proc/sys/kernel/osrelease").expect("Linux has /proc");
-    let numbers = release.split(|letter: char| !letter.is_ascii_digit()).take(2);
-    let version: Vec<u32> = numbers.map(|number| number.parse().expect("a version")).collect();
-    let is_supported = (version[0], version[1]) >= (6, 18);
-    if !is_supported {
-        eprintln!(
-            "SKIPPED: sync(2) needs Linux 6.18, and this is {}",
-            release.trim()
-        );
-    }
-    is_supported
 }
 
 fn listener(mount: &Mount) -> String {
@@ -128,9 +115,6 @@ fn assert_sync_commits(cluster: &Cluster<'_>, mut mount: Mount) {
 
 #[test]
 fn p1_sync_commits_everything() {
-    if !is_supported() {
-        return;
-    }
     let _turn = exclusive(LOCK);
     let sandbox = Sandbox::light("sync-commits");
     let cluster = one_node(&sandbox);
@@ -163,12 +147,9 @@ fn p1_sync_commits_everything() {
     other.unmount();
 }
 
-/// The guard replaces its listener every 10 s while a call waits.
+/// The commit outlasts the time for which the listener waits for a silent mount.
 #[test]
 fn sync_waits_for_slow_link() {
-    if !is_supported() {
-        return;
-    }
     let _turn = exclusive(LOCK);
     let sandbox = Sandbox::light("sync-slow");
     let cluster = one_node(&sandbox);
@@ -181,7 +162,7 @@ fn sync_waits_for_slow_link() {
     let took = sync();
     mount.kill_with_guard();
     drop(file);
-    assert!(!mount.log().contains(GIVES_UP), "sync gave up after {took:?}");
+    assert!(!mount.log().contains(GAVE_UP), "sync gave up after {took:?}");
     assert_content(&cluster.mount(), "large", &content);
     assert!(
         took > Duration::from_secs(25),
@@ -190,61 +171,111 @@ fn sync_waits_for_slow_link() {
 }
 
 #[test]
-fn sync_gives_up_without_progress() {
-    if !is_supported() {
-        return;
-    }
+fn p1_sync_saves_what_it_cannot_commit() {
     let _turn = exclusive(LOCK);
-    let sandbox = Sandbox::light("sync-gives-up");
+    let sandbox = Sandbox::light("sync-saves");
     let cluster = one_node(&sandbox);
-    shorten_eviction(&cluster);
-    let other = cluster.mount();
-    for stops_mount in [false, true] {
-        let mount = listening_mount(&sandbox, &cluster.members());
-        let name = format!("stopped-{stops_mount}");
-        let mut file = File::create(mount.path(&name)).expect("create");
-        // A first write may need the cluster.
-        file.write_all(b"one ").expect("write");
-        sync();
-        file.write_all(b"two ").expect("write");
-        {
-            let start = Stopwatch::start();
-            let logged = mount.log().len();
-            let _resume = Finally(|| {
-                cluster.signal(1, Signal::SIGCONT);
-                mount.signal(Signal::SIGCONT);
-            });
-            // Without the node, this write cannot be committed before the mount stops.
-            cluster.signal(1, Signal::SIGSTOP);
-            file.write_all(b"three").expect("write");
-            if stops_mount {
-                mount.signal(Signal::SIGSTOP);
-                cluster.signal(1, Signal::SIGCONT);
-            }
-            sync();
-            assert!(start.elapsed() > EVICTION / 2, "sync did not wait");
-            // Other filesystems can delay the call, so the log says how long this mount has held it.
-            let log = mount.log();
-            let (_, rest) = log[logged..]
-                .split_once(GIVES_UP)
-                .expect("the guard logs that sync gives up");
-            let seconds: u64 = rest
-                .split(' ')
-                .next()
-                .and_then(|word| word.parse().ok())
-                .expect("seconds");
-            assert!(
-                (EVICTION.as_secs()..3 * EVICTION.as_secs()).contains(&seconds),
-                "after {seconds} s"
-            );
-            wait_for("a further sync returns at once", HANG, || sync() < EVICTION / 2);
-        }
-        file.sync_all().expect("nothing is lost");
-        drop(file);
-        assert_content(&other, &name, b"one two three");
-        mount.unmount();
+    let mut mount = listening_mount(&sandbox, &cluster.members());
+    let mut file = File::create(mount.path("log")).expect("create");
+    // A first write may need the cluster.
+    file.write_all(b"one ").expect("write");
+    sync();
+    cluster.kill(1);
+    file.write_all(b"two").expect("write");
+    sync();
+    mount.kill_with_guard();
+    drop(file);
+    let directory = mount.directory().to_owned();
+    drop(mount);
+    cluster.start_node(1);
+    let next = cluster.mount_with(MountOptions::at(&directory));
+    assert_content(&next, "log", b"one two");
+}
+
+#[test]
+fn sync_outlasts_stopped_processes() {
+    let _turn = exclusive(LOCK);
+    let sandbox = Sandbox::light("sync-stopped");
+    let cluster = one_node(&sandbox);
+    let mount = listening_mount(&sandbox, &cluster.members());
+    {
+        mount.signal(Signal::SIGSTOP);
+        let _resume = Finally(|| mount.signal(Signal::SIGCONT));
+        // The mount may respond to a call before the signal takes effect.
+        wait_for("sync waits for the mount", HANG, || sync() > EVICTION);
+        wait_for("a further sync returns at once", HANG, || sync() < EVICTION);
     }
-    other.unmount();
+    wait_for("the mount notices", HANG, || mount.log().contains(GAVE_UP));
+
+    let stopped = mount.listener_id().expect("a listener");
+    kill(Pid::from_raw(stopped), Signal::SIGSTOP).expect("stop the listener");
+    wait_for("the kernel kills the listener", HANG, || {
+        sync();
+        has_exited(stopped)
+    });
+    wait_for("there is a new listener", HANG, || {
+        mount.listener_id().is_some_and(|id| id != stopped) && listener(&mount) == "on"
+    });
+
+    mount.signal_guard(Signal::SIGSTOP);
+    assert_sync_commits(&cluster, mount);
+}
+
+/// syncfs(2) does not reach the mount, but the program opens the directory first.
+#[test]
+fn p1_named_syncs_commit() {
+    let sandbox = Sandbox::light("sync-named");
+    let cluster = one_node(&sandbox);
+    let other = cluster.mount();
+    for (number, command) in ["sync -f .", "quorumfs sync .", "quorumfs sync 1"]
+        .iter()
+        .enumerate()
+    {
+        let mut mount = cluster.mount_by_default();
+        let script = format!(
+            "mkdir {number}; cd {number}; for n in a b c; do echo >$n; sync .; done
+            for n in $(seq 20); do echo page >$n; done; {command}; kill -STOP {}",
+            mount.process_id()
+        );
+        shell(&cluster.script_in(mount.directory(), &script));
+        mount.kill_with_guard();
+        if command.contains("-f") {
+            // On a slow machine, it saves the changes for the next mount.
+            let same_place = MountOptions::at(mount.directory());
+            drop(mount);
+            cluster.mount_with(same_place).unmount();
+        }
+        assert_content(&other, &format!("{number}/20"), b"page\n");
+    }
+    let script = "fails 'no file or directory in a QuorumFS mount' quorumfs sync .; fails 'No such file' quorumfs sync missing";
+    shell(&cluster.script_in(sandbox.folder(), script));
+}
+
+/// Debian's `user-mode-linux` is its own kernel as a program. It sees this machine's files read-only, and has
+/// no network.
+#[test]
+fn p1_sync_commits_on_older_kernel() {
+    let Some(kernel) = tool("linux.uml").filter(|_| tool("busybox").is_some()) else {
+        return;
+    };
+    let sandbox = Sandbox::heavy("sync-older-kernel");
+    let init = sandbox.path("init");
+    fs::write(&init, include_str!("older_kernel.sh")).expect("write");
+    let script = format!(
+        "chmod +x {0}; unshare --net --pid --fork --kill-child setsid {1} mem=700M rootfstype=hostfs ro quiet init={0} \
+         con=null con0=null,fd:1 uml_dir={2} PROGRAMS={3} 2>&1",
+        init.display(),
+        kernel.display(),
+        sandbox.folder().display(),
+        binary("quorumfs-mount").parent().expect("a directory").display()
+    );
+    let said = String::from_utf8_lossy(&run(&script).stdout).into_owned();
+    let results = Vec::from_iter(
+        said.lines()
+            .filter_map(|line| line.trim().strip_prefix("result ")),
+    );
+    let expected = ["sync: 20", "again: 20", "syncfs: 20", "stopped: 20"];
+    assert_eq!(results, expected, "{said}");
 }
 
 /// Makes `mount` and `other` create the same file, so that the cluster rejects the change of `mount`.
@@ -273,9 +304,6 @@ fn provoke_rejection(mount: &Mount, other: &Mount, name: &str) {
 
 #[test]
 fn sync_leaves_errors_to_fsync_and_umount() {
-    if !is_supported() {
-        return;
-    }
     let _turn = exclusive(LOCK);
     let sandbox = Sandbox::light("sync-errors");
     let cluster = one_node(&sandbox);
@@ -301,89 +329,69 @@ fn sync_leaves_errors_to_fsync_and_umount() {
     assert!(!refusal.contains("is in use"), "{refusal}");
 }
 
-#[test]
-#[ignore = "waits up to 45 s for the kernel; `scripts/test.sh soak` runs it"]
-fn sync_outlasts_stopped_guard() {
-    if !is_supported() {
-        return;
-    }
-    let _turn = exclusive(LOCK);
-    let sandbox = Sandbox::light("sync-stopped-guard");
-    let cluster = one_node(&sandbox);
-    let mount = listening_mount(&sandbox, &cluster.members());
-    {
-        let start = Stopwatch::start();
-        mount.signal_guard(Signal::SIGSTOP);
-        let _resume = Finally(|| mount.signal_guard(Signal::SIGCONT));
-        // The guard may answer a call before the signal takes effect.
-        wait_for("sync waits for the guard", HANG, || {
-            sync();
-            start.elapsed() > Duration::from_secs(25) && sync() < EVICTION
-        });
-    }
-    wait_for("the guard notices", HANG, || {
-        mount.log().contains("did not respond to `sync` in time")
-    });
-    wait_for("there is a new listener", HANG, || {
-        LoopDevice::of(&mount).iter().any(LoopDevice::is_attached)
-    });
-    assert_eq!(listener(&mount), "on");
-    assert_sync_commits(&cluster, mount);
-}
-
 /// One use of a loop device by a listener. Other tests may attach the same device later.
 #[derive(Debug)]
 struct LoopDevice {
-    /// `MAJOR:MINOR`
-    number: String,
+    /// Its directory in sysfs.
+    path: PathBuf,
     /// The kernel changes this number whenever the device gets another file.
     sequence: Option<String>,
 }
 
 impl LoopDevice {
-    /// Returns the devices of the hidden mounts that the guard of `mount` has open.
+    /// Returns the loop devices that the threads of the listener of `mount` have open.
     fn of(mount: &Mount) -> Vec<LoopDevice> {
-        let guard = mount.guard_id().expect("a guard");
-        let output = run(&format!("stat -L --cached=always -c %Hd:%Ld /proc/{guard}/fd/*"));
+        let Some(listener) = mount.listener_id() else {
+            return Vec::new();
+        };
+        let output = run(&format!(
+            "stat -L --cached=always -c %Hr:%Lr /proc/{listener}/task/*/fd/*"
+        ));
         let numbers = String::from_utf8(output.stdout).expect("text");
-        let devices = numbers.lines().map(|number| LoopDevice {
-            number: number.to_string(),
-            sequence: fs::read_to_string(format!("/sys/dev/block/{number}/diskseq")).ok(),
+        let paths = numbers
+            .lines()
+            .map(|number| PathBuf::from(format!("/sys/dev/block/{number}")));
+        let devices = paths.map(|path| LoopDevice {
+            sequence: fs::read_to_string(path.join("diskseq")).ok(),
+            path,
         });
         devices.filter(LoopDevice::is_attached).collect()
     }
 
     fn is_attached(&self) -> bool {
-        let read = |file: &str| fs::read_to_string(format!("/sys/dev/block/{}/{file}", self.number)).ok();
-        read("loop/backing_file").is_some_and(|name| name.contains("memfd:quorumfs-sync"))
+        let read = |file: &str| fs::read_to_string(self.path.join(file)).ok();
+        read("loop/backing_file").is_some_and(|name| name.contains("quorumfs-sync"))
             && read("diskseq") == self.sequence
     }
 }
 
 #[test]
 fn listener_leaves_nothing_behind() {
-    if !is_supported() {
-        return;
-    }
     let sandbox = Sandbox::light("sync-remains");
     let cluster = one_node(&sandbox);
-    for end in ["umount", "kill the mount", "kill the guard", "kill both"] {
+    for end in ["umount", "kill the mount", "kill the listener", "kill all"] {
         let mut mount = listening_mount(&sandbox, &cluster.members());
-        let processes = [mount.process_id(), mount.guard_id().expect("a guard")];
+        let listener = mount.listener_id().expect("a listener");
+        let processes = [mount.process_id(), mount.guard_id().expect("a guard"), listener];
+        let kill_listener = || kill(Pid::from_raw(listener), Signal::SIGKILL).expect("kill the listener");
         let devices = LoopDevice::of(&mount);
         assert_eq!(devices.len(), 1, "{devices:?}");
         let unmount = format!("umount '{}'", mount.directory().display());
         match end {
             "umount" => drop(shell(&unmount)),
             "kill the mount" => mount.kill(),
-            "kill the guard" => mount.signal_guard(Signal::SIGKILL),
-            _ => mount.kill_with_guard(),
+            "kill the listener" => kill_listener(),
+            _ => {
+                mount.signal(Signal::SIGSTOP);
+                kill_listener();
+                mount.kill_with_guard();
+            }
         }
         wait_for(&format!("{end}: the loop device is free"), HANG, || {
             !devices[0].is_attached()
         });
-        if end == "kill the guard" {
-            write_synced(&mount.path("file"), b"text").expect("the mount works without its guard");
+        if end == "kill the listener" {
+            write_synced(&mount.path("file"), b"text").expect("the mount works");
             shell(&unmount);
         }
         wait_for(&format!("{end}: the processes exit"), HANG, || {
@@ -404,11 +412,22 @@ fn listener_is_optional() {
         mount.unmount();
     }
     let mount = cluster.mount_with(options("nosync-listener,sync-listener"));
-    let expected = if is_supported() { "on" } else { "off" };
-    assert_eq!(listener(&mount), expected, "{}", mount.log());
-    assert_eq!(
-        mount.log().contains("plain `sync` commits nothing"),
-        expected == "off"
-    );
+    assert_eq!(listener(&mount), "on", "{}", mount.log());
     mount.unmount();
+
+    let script = format!(
+        "mkdir bare; setpriv --bounding-set -mknod quorumfs-mount {} bare --log-file bare.log
+        getfattr --only-values -n system.quorumfs.sync_listener bare; umount bare; grep -o 'durability=[a-z]*' bare.log",
+        cluster.members()
+    );
+    fs::write(
+        sandbox.path("bare.sh"),
+        cluster.script_in(sandbox.folder(), &script),
+    )
+    .expect("write");
+    let shown = shell(&format!(
+        "unshare --mount sh -e '{}'",
+        sandbox.path("bare.sh").display()
+    ));
+    assert!(shown.starts_with("offdurability=close"), "{shown}");
 }

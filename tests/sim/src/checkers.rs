@@ -6,6 +6,8 @@
 //! so the check for leaked locks is that their sessions are gone.
 
 use anyhow::{Context as _, ensure};
+use bytes::Bytes;
+use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::nodes::Nodes;
@@ -83,6 +85,26 @@ pub async fn states_are_equal(nodes: &Nodes) {
             .post(nodes.members()[0], "/repair/audit", &json!({}))
             .await?;
         anyhow::bail!("{}", json!(all))
+    })
+    .await;
+}
+
+/// Fences all mounts, as an administrator does with those that will not return. The cluster would otherwise
+/// keep the deleted files that they had open.
+pub async fn fence_absent_mounts(nodes: &Nodes) {
+    wait_until("the absent mounts are fenced", async || {
+        let (leader, _) = nodes.leader().await.context("nobody leads")?;
+        let mounts = nodes.get(leader, "/mounts?all=true").await?;
+        for mount in mounts.as_array().context("no list")? {
+            let path = format!(
+                "/mounts/{}/fence",
+                mount["session"].as_str().context("no session")?
+            );
+            let (status, text) = nodes.send(leader, Method::POST, &path, Bytes::new()).await?;
+            // A mount without an identity keeps nothing beyond its session.
+            ensure!(status < 500, "{text}");
+        }
+        Ok(())
     })
     .await;
 }

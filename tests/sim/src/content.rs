@@ -54,3 +54,16 @@ pub fn values_in(path: &str, mut bytes: &[u8]) -> Vec<u32> {
     );
     values
 }
+
+/// Returns the values of the whole pieces that lie anywhere in `bytes`.
+pub fn whole_values_in(mut bytes: &[u8]) -> Vec<u32> {
+    let mut values = Vec::new();
+    while let [value, length, ..] = bytes.as_chunks().0 {
+        let (value, length) = (u32::from_le_bytes(*value), u32::from_le_bytes(*length) as usize);
+        let is_plausible = (1..1 << 20).contains(&value) && (HEADER_BYTES..=bytes.len()).contains(&length);
+        let is_whole = is_plausible && bytes[..length] == of(value, length);
+        values.extend(is_whole.then_some(value));
+        bytes = &bytes[if is_whole { length } else { 1 }..];
+    }
+    values
+}

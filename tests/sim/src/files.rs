@@ -6,13 +6,14 @@
 
 mod open_file;
 
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, LocalBoxFuture, ready};
 use quorumfs_client::{Client, ClientOptions, Cluster as _, LeaseHolder, MountToken};
-use quorumfs_fs::{Durability, Filesystem, FsOptions, Handle, NewFile, OpenFlags};
+use quorumfs_fs::{Durability, Filesystem, FsOptions, Handle, NewFile, OpenFlags, Saving};
 use quorumfs_machines::elapsed;
 use quorumfs_proto::command::{
     AttributeChanges, FileRange, NewInode, NewKind, Privileges, RenameMode, SetTime, XattrMode,
@@ -49,7 +50,7 @@ pub struct Mount {
     pub durability: Durability,
     pub fs: Arc<Mounted>,
     pub risk: &'static Risk,
-    client: Client,
+    pub client: Client,
 }
 
 struct NoKernel(Weak<Mounted>);
@@ -103,6 +104,30 @@ impl Mount {
         fs_options: FsOptions,
         risk: &'static Risk,
     ) -> LocalBoxFuture<'static, Mount> {
+        Mount::start(addresses, token, fs_options, risk, None)
+    }
+
+    /// Starts a mount that saves its changes in `queues`, after it has committed those that it finds there.
+    pub fn saving(
+        addresses: Vec<String>,
+        durability: Durability,
+        queues: &Path,
+    ) -> LocalBoxFuture<'static, Mount> {
+        let options = FsOptions {
+            durability,
+            ..FsOptions::default()
+        };
+        let risk = Risk::new(durability == Durability::Fsync);
+        Mount::start(addresses, None, options, risk, Some(queues.to_owned()))
+    }
+
+    fn start(
+        addresses: Vec<String>,
+        token: Option<MountToken>,
+        fs_options: FsOptions,
+        risk: &'static Risk,
+        queues: Option<PathBuf>,
+    ) -> LocalBoxFuture<'static, Mount> {
         let durability = fs_options.durability;
         Box::pin(async move {
             let tasks = Arc::new(Tasks::default());
@@ -110,7 +135,7 @@ impl Mount {
                 addresses,
                 token,
                 // With an identity, the cluster awaits the mount's return for 30 days.
-                description: if history::get().is_some() {
+                description: if history::get().is_some() || queues.is_some() {
                     MountId(rand::random()).describe("simulation", env!("CARGO_PKG_VERSION"), 1, None)
                 } else {
                     String::new()
@@ -121,16 +146,25 @@ impl Mount {
             };
             let client = match Client::connect(options.clone()).await {
                 // The timeout has expired while the machine was suspended, and its user mounts again.
-                Err(_) if risk.was_away_for_a_day() => Client::connect(options).await,
+                Err(_) if risk.was_away_for_a_day() => Client::connect(options.clone()).await,
                 connected => connected,
             };
             let client = client.expect("a mount starts");
             client.set_statistics_source(Default::default);
-            let options = FsOptions {
+            let saving = queues.map(|location| Saving {
+                location,
+                mount_point: "/mnt".into(),
+                credential: String::new(),
+                cluster: client.cluster(),
+                description: options.description.clone(),
+            });
+            let fs_options = FsOptions {
+                saving,
                 root: client.scope().map_or(InodeNumber::ROOT, |scope| scope.root),
                 ..fs_options
             };
-            let fs = Filesystem::with_leases(client.clone(), options, &tasks);
+            let fs = Filesystem::with_leases(client.clone(), fs_options, &tasks);
+            fs.replay_saved_queues(options).await;
             fs.leases()
                 .share_leases_with(Box::new(NoKernel(Arc::downgrade(&fs))));
             Mount {

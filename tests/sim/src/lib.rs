@@ -108,7 +108,7 @@ struct Arguments {
     /// Simulate changes and losses of members, disks and zones with every seed, instead of two in five
     #[arg(long, conflicts_with = "days")]
     hardware: bool,
-    /// Simulate the absence and return of one mount with every seed, instead of one in 17
+    /// Simulate the absence and return of one mount with every seed, instead of one in 9
     #[arg(long, conflicts_with_all = ["days", "hardware"])]
     returns: bool,
     /// Print the faults and every trace line that contains TEXT: a path, a chunk, `node-2`, or '' for all
@@ -147,7 +147,7 @@ pub fn run() -> ExitCode {
         None if arguments.hardware || rand::random_bool(0.4) => {
             time::block_on(hardware::run(arguments.with, arguments.no_deferring))
         }
-        None if rand::random_bool(0.1) => {
+        None if rand::random_bool(0.2) => {
             time::block_on(returns::run(arguments.with, arguments.no_deferring))
         }
         None => time::block_on(random_run::run(arguments.with, arguments.no_deferring)),

@@ -134,6 +134,7 @@ async fn delete_everything(nodes: &Nodes, mount: &Mount) -> Outcome {
     }
     empty(mount, "").await?;
     mount.unmount().await?;
+    checkers::fence_absent_mounts(nodes).await;
     checkers::nothing_is_left(nodes).await;
     checkers::states_are_equal(nodes).await;
     Ok(())

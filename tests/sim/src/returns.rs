@@ -3,6 +3,10 @@
 //! Nothing else fails, so the [`crate::judge`] knows exactly when the absence began. The applications ignore
 //! their errors and leave them to it. The run itself checks that a late save undoes no change of permissions,
 //! and that a full quota does not stop removals. Days pass as in [`crate::year`].
+//!
+//! In half of the runs, the laptop is shut down during its absence, and starts again ([`restarts`]).
+
+mod restarts;
 
 use std::time::Duration;
 
@@ -133,6 +137,9 @@ async fn reach(stages: &Stages, stage: Stage) {
 
 /// Executes the run if its script contains all `words`. Otherwise the trace stays empty.
 pub async fn run(words: Vec<String>, no_deferring: bool) {
+    if random_bool(0.5) {
+        return restarts::run(words, no_deferring).await;
+    }
     let script = &*Box::leak(Box::new(Returns::draw(no_deferring)));
     let told = format!("{script:?}");
     if !words.iter().all(|word| told.contains(word)) {

@@ -20,6 +20,7 @@ use crate::at_risk::{Risk, RiskFlag};
 use crate::handles::{InodeState, SharedInode};
 use crate::state::buffer::{Pack, Scope};
 use crate::state::drain_limit::DrainLimit;
+use crate::state::pending::saved::{Remainder, SavedData};
 use crate::state::pending::{AwaitingSpace, PendingWrites, WriteAttributes};
 use crate::{Cluster, FsOptions, OpenInode, Put};
 
@@ -320,6 +321,13 @@ impl<C: Cluster> DirtyData<C> {
             pending.seal();
             pending.buffer().last_sequence()
         })
+    }
+
+    /// See [`PendingWrites::restore`].
+    pub(crate) fn restore(&self, open_inode: &OpenInode<C>, saved: &SavedData, remainder: &Remainder) {
+        self.change(open_inode, &mut open_inode.state.lock(), |pending| {
+            pending.restore(saved, remainder)
+        });
     }
 
     /// Removes all pending data; the caller holds the commit lock.

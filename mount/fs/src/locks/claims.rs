@@ -37,7 +37,7 @@ impl Reliance {
 impl<C: Cluster> LockHolder for Claimant<C> {
     fn claims(&self, session: SessionId) -> Vec<LockClaim> {
         let mount = self.0.upgrade();
-        mount.map_or_else(Vec::new, |mount| group(&locked_files(&mount, session)))
+        mount.map_or_else(Vec::new, |mount| claims_of(&mount, session))
     }
 
     fn reclaimed(&self, files: &[InodeNumber], from: SessionId, to: SessionId) {
@@ -45,6 +45,20 @@ impl<C: Cluster> LockHolder for Claimant<C> {
             mount.lock_table.reclaimed(files, from, to);
         }
     }
+}
+
+/// Returns the locks of `session` on which applications rely.
+pub(crate) fn claims_of<C: Cluster>(mount: &Mount<C>, session: SessionId) -> Vec<LockClaim> {
+    let is_unlinked = |inode: &InodeNumber| mount.open.find(*inode).is_some_and(|file| file.is_unlinked());
+    let (unlinked, named): (BTreeMap<_, _>, _) = locked_files(mount, session)
+        .into_iter()
+        .partition(|(inode, _)| is_unlinked(inode));
+    // A file without a name may have been freed, which must not cost the locks on all others.
+    let alone = unlinked.into_keys().map(|inode| LockClaim {
+        files: vec![inode],
+        shared: Vec::new(),
+    });
+    group(&named).into_iter().chain(alone).collect()
 }
 
 /// Returns the files that have locks of `session`, or uncommitted data that was written under them.
@@ -61,11 +75,7 @@ fn locked_files<C: Cluster>(mount: &Mount<C>, session: SessionId) -> BTreeMap<In
             files.entry(open_inode.inode).or_default().may_write = true;
         }
     }
-    // A file without a name is freed with the session, which must not cost the locks on all others.
-    files.retain(|inode, _| {
-        let open_inode = mount.open.find(*inode);
-        open_inode.is_some_and(|open_inode| !open_inode.is_unlinked())
-    });
+    files.retain(|inode, _| mount.open.find(*inode).is_some());
     for (inode, file) in &mut files {
         let (locks, last_process) = table.find(*inode).map(|file| file.holders()).unwrap_or_default();
         file.processes.extend(locks.iter().map(|lock| lock.process));

@@ -73,6 +73,14 @@ impl Base {
         });
     }
 
+    /// Freezes the base at what a saved queue has recorded.
+    pub fn restore(&mut self, seen: Seen) {
+        self.frozen = Some(Frozen {
+            seen,
+            was_locked: false,
+        });
+    }
+
     /// Lets the base follow the known version again. Writes during the absence do not make the file a shared
     /// one.
     pub fn thaw(&mut self) {

@@ -23,6 +23,7 @@ use quorumfs_proto::limits::{
     COMMAND_CHUNKS_MAX, COMMAND_EXTENTS_MAX, COMMAND_INLINE_BYTES_MAX, INLINE_BYTES_MAX,
 };
 use quorumfs_proto::{ChunkId, Extent, InodeNumber};
+use serde::{Deserialize, Serialize};
 
 use crate::caches::cell::CELL_BYTES;
 
@@ -46,7 +47,7 @@ const ACTIVE_BYTES_MAX: u64 = 8 << 20;
 const SEALED_PACKS_MAX: usize = 8;
 
 /// A range of a file, and the offset of its bytes in a pack.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PackRange {
     /// Offset in the file.
     pub file_offset: u64,
@@ -62,8 +63,8 @@ impl PackRange {
     }
 }
 
-/// The sealed data of one future chunk, or a truncation.
-#[derive(Debug)]
+/// The sealed data of one future chunk, or a truncation. Saved queues store this.
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Pack {
     /// Increases by 1 with each pack of the buffer.
     pub sequence: u64,
@@ -437,6 +438,20 @@ impl WriteBuffer {
         self.sealed_footprint_bytes += pack.footprint_bytes();
         self.sealed.push_back(Arc::clone(&pack));
         pack
+    }
+
+    /// Adds a pack of a saved queue, with its sequence.
+    pub fn restore(&mut self, pack: &Pack) {
+        self.last_sequence = pack.sequence - 1;
+        self.seal(pack.payload.clone(), pack.ranges.clone());
+        if pack.is_truncation() {
+            self.truncation = Some(pack.sequence);
+        }
+    }
+
+    /// The sequence of the oldest pack.
+    pub fn first_sequence(&self) -> Option<u64> {
+        Some(self.sealed.front()?.sequence)
     }
 
     /// Returns the oldest packs up to `last_sequence` that fit into one command. They remain until

@@ -13,6 +13,8 @@
 //! This module does no I/O and takes no lock. [`crate::handles::dirty`] starts the puts and charges the
 //! memory.
 
+pub mod saved;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -23,11 +25,12 @@ use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::rules::attributes::without_privileges;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, SessionId, Timestamp};
+use serde::{Deserialize, Serialize};
 
 use crate::state::buffer::{Pack, Scope, WriteBuffer};
 
 /// The end of a prefix of the pending data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Through {
     /// The pack with this sequence.
     Pack(u64),
@@ -50,8 +53,8 @@ pub enum Waiting {
 }
 
 /// The data of a file that is in the write-back queue. After an eviction, it is committed only if the file is
-/// unchanged.
-#[derive(Clone, Copy, Debug)]
+/// unchanged. Saved queues store this.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Queued {
     pub through: Through,
     /// The data whose close, append or truncation has returned. Callers are still waiting for later packs.

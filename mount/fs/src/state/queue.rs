@@ -11,6 +11,7 @@ use quorumfs_proto::extras::Extras;
 use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::rules::xattrs::Access;
 use quorumfs_proto::{Attributes, InodeNumber, Name, Operation, Outcome, Query, Timestamp};
+use serde::{Deserialize, Serialize};
 
 use crate::at_risk::RiskFlag;
 use crate::caches::lease_view::LeaseView;
@@ -19,8 +20,8 @@ use crate::counted::Counted;
 /// The innermost directory whose quota counts an inode; `None` outside all quotas.
 pub(crate) type Quota = Option<InodeNumber>;
 
-/// A change of names or attributes.
-#[derive(Debug)]
+/// A change of names or attributes. Saved queues store this.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Change {
     /// A marker that tells the cluster what the prediction assumed, followed by the operation itself.
     pub(crate) operations: [Operation; 2],
@@ -69,7 +70,8 @@ struct Unclosed {
     directory: Option<InodeNumber>,
 }
 
-#[derive(Clone, Debug)]
+/// Saved queues store this.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Entry<File> {
     Change(Arc<Change>),
     /// The data of a file up to the pack `last`. `bytes` excludes the data of earlier entries.
@@ -383,6 +385,35 @@ impl<File> WriteBackQueue<File> {
         let (file, bytes) = self.appending.remove(&inode)?;
         self.content_bytes -= bytes;
         Some(file)
+    }
+
+    pub(crate) fn versions(&self) -> Vec<(InodeNumber, u64)> {
+        Vec::from_iter(self.versions.iter().map(|(inode, version)| (*inode, *version)))
+    }
+
+    /// Fills a new queue with the saved `entries` that follow the entry `decided`. `versions` are the result
+    /// of [`Self::versions`].
+    pub(crate) fn restore(
+        &mut self,
+        decided: u64,
+        entries: impl Iterator<Item = Entry<File>>,
+        versions: &[(InodeNumber, u64)],
+    ) {
+        self.decided = decided;
+        for entry in entries {
+            let at = self.next_time(Timestamp::default());
+            match entry {
+                Entry::Change(change) => {
+                    self.append_change(Arc::unwrap_or_clone(change), at, Deferral::IfAllowed)
+                }
+                Entry::Content { file, last, bytes } => self.append_content(file, last, bytes),
+            }
+        }
+        for (inode, version) in versions {
+            self.versions
+                .entry(*inode)
+                .and_modify(|expected| *expected = *version);
+        }
     }
 
     /// Returns the operations with which `change` is sent.

@@ -21,6 +21,7 @@ use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::handles::{OpenFile, WriteKind};
 use crate::mount::Mount;
 use crate::state::buffer::{Pack, after_truncation, packs_of};
+use crate::state::flights::{SettledData, Settles};
 use crate::state::pending::{AwaitingSpace, HeldAppend, Queued, Through, WriteAttributes};
 use crate::state::tenure::Period;
 use crate::{Cluster, FreshContent as _, OpenInode, Put};
@@ -94,6 +95,16 @@ impl<'a, C: Cluster> Part<'a, C> {
     fn youngest_buffered(&self) -> Option<&Pack> {
         let last = self.packs.last().map(Arc::as_ref);
         last.filter(|_| self.source == Source::Buffer)
+    }
+
+    fn settled(&self, entries: &Entries) -> SettledData {
+        SettledData {
+            inode: self.open_inode.inode,
+            last: self
+                .youngest_buffered()
+                .map_or(entries.appended, |pack| pack.sequence),
+            appends: matches!(self.source, Source::Append(_)),
+        }
     }
 
     /// Returns the packs that become chunks. Data that the same command would truncate is not sent.
@@ -174,6 +185,8 @@ pub(crate) struct Entries {
     pub(crate) operations: Vec<Operation>,
     /// The number of the last entry; 0 in a command without any.
     pub(crate) through: u64,
+    /// The last of the queued packs whose data a late append carries; 0 in any other command.
+    pub(crate) appended: u64,
 }
 
 /// Sends file data to the cluster, for both the write-back queue and direct commits.
@@ -309,14 +322,18 @@ impl<C: Cluster> Mount<C> {
             // An undecided error would cost the buffered data, which can still be sent alone.
             let has_buffered = parts.iter().any(|part| part.youngest_buffered().is_some());
             allowed.map_err(|error| if has_buffered { FsError::Stale } else { error })?;
-            let error = match self
-                .send_in_tenure(&permit, command, &stored, before.through)
+            let flight = self.flights.begin(Settles {
+                through: before.through,
+                files: parts.iter().map(|part| part.settled(before)).collect(),
+            });
+            let error = match flight
+                .send(self.send_in_tenure(&permit, command, &stored, before.through))
                 .await
             {
                 Ok(Some(outcome)) => {
                     for ((part, extents), chunks) in parts.iter().zip(extents).zip(&chunks) {
                         if let Source::Append(_) = part.source {
-                            self.record_appended(part, extents, &outcome);
+                            self.record_appended(part, extents, &outcome, before.appended);
                         } else {
                             self.record_committed(part, &extents, &outcome, resizes);
                             self.keep_written(part, chunks, &outcome);
@@ -328,7 +345,7 @@ impl<C: Cluster> Mount<C> {
                 Ok(None) => continue,
                 Err(error) => error,
             };
-            drop(permit);
+            drop((flight, permit));
             match error {
                 FsError::ChunkDead => {
                     // One rejection is one attempt, however many files the command writes.
@@ -635,8 +652,8 @@ impl<C: Cluster> Mount<C> {
         self.open.page_versions.forget(open_inode.inode);
     }
 
-    /// Like [`Self::record_committed`], for an append.
-    fn record_appended(&self, part: &Part<'_, C>, mut extents: Vec<Extent>, outcome: &Outcome) {
+    /// Like [`Self::record_committed`], for an append, which settles the queued packs up to `last`.
+    fn record_appended(&self, part: &Part<'_, C>, mut extents: Vec<Extent>, outcome: &Outcome, last: u64) {
         let open_inode = part.open_inode;
         let mut state = open_inode.state.lock();
         if let Some(OperationResult::Appended { offset }) = outcome.results.last()
@@ -650,6 +667,9 @@ impl<C: Cluster> Mount<C> {
             state.appended_end = extents.last().map(Extent::file_end);
         }
         self.dirty.remove_append(open_inode, &mut state);
+        if last > 0 {
+            self.dirty.remove_packs_to(open_inode, &mut state, last);
+        }
         drop(state);
         open_inode.patched.notify_waiters();
         self.open.bound_extents(open_inode);

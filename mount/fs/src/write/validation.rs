@@ -125,7 +125,7 @@ impl<C: Cluster> Mount<C> {
     }
 
     fn has_lost_lock(&self, open_inode: &OpenInode<C>) -> bool {
-        // The lock of a file without a name always ends with the session, and has excluded nobody else.
+        // The lock of a file without a name ends if the file is freed, and has excluded nobody else.
         let is_unlinked = open_inode.is_unlinked();
         !is_unlinked
             && self

@@ -324,7 +324,8 @@ impl<C: Cluster> WriteBack<C> {
         self.report_to_unmount(may_unmount)
     }
 
-    pub(super) fn stop_deferring(&self) {
+    /// Defers nothing for a few seconds.
+    pub fn stop_deferring(&self) {
         self.mount
             .leases
             .lock()

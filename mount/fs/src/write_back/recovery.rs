@@ -2,9 +2,10 @@
 //! example `/quorumfs-recovered/TIME-SESSION/home/ann/notes`.
 //!
 //! Files keep their owner and mode, but the copy of a file with extended attributes is private to its owner.
-//! Their parent directories belong to root and have mode 0700, because the original directories may
-//! have restricted access. With a mount token, the recovery directory is in the token's directory, and a
-//! fixed owner replaces all others.
+//! Each owner gets a directory of the incident that nobody else can enter, and the directories below it have
+//! the permissions of their originals. Only the owner can therefore reach a copy, and only if the owner can
+//! reach the original. Where those permissions are unknown, only root can. With a mount token, the recovery
+//! directory is in the token's directory, and a fixed owner replaces all others.
 //!
 //! All commands here bypass the write-back queue, because this module is called while that queue is being
 //! committed. Each step can be repeated after a failure. They may exceed quotas, because the removal that
@@ -13,6 +14,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
 use quorumfs_proto::command::{
@@ -23,8 +25,8 @@ use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, NAME_BYTES_MAX};
 use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::{
-    Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Query,
-    XattrName,
+    AclKind, Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome,
+    Query, Timestamp, XattrName,
 };
 
 use crate::mount::Mount;
@@ -47,6 +49,9 @@ const PRIVATE_DIRECTORY: NewInode = NewInode {
     gid: 0,
 };
 
+/// The mode of the recovery directory, in which owners look for their incidents.
+const LISTED_MODE: u16 = 0o755;
+
 pub(crate) type ParentAndName = (InodeNumber, Name);
 
 /// An inode in the recovery directory, and its path for the log.
@@ -55,13 +60,22 @@ type Stored = (InodeNumber, String);
 /// The inodes that one incident has created in the recovery directory.
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
-    /// The counterpart of each original directory. The root's counterpart is the incident's top-level
-    /// directory.
-    mirrors: HashMap<InodeNumber, Stored>,
+    /// For each owner, the counterpart of each original directory. The root's counterpart is a top-level
+    /// directory of the incident.
+    mirrors: HashMap<(u32, InodeNumber), Stored>,
+    /// The inodes of a saved queue whose creation will never be committed.
+    pub(super) unborn: HashMap<InodeNumber, Unborn>,
     /// The file that is being copied, and its copy.
     copy: Option<(InodeNumber, Stored)>,
     /// The last complete copy of each file, with its [`mode_mask`].
     copies: HashMap<InodeNumber, (InodeNumber, u16)>,
+}
+
+/// Where and how an inode was to be created.
+#[derive(Clone, Debug)]
+pub(super) struct Unborn {
+    pub(super) place: ParentAndName,
+    pub(super) new: NewInode,
 }
 
 /// Saves the files of rejected changes.
@@ -128,14 +142,20 @@ impl<C: Cluster> RecoveryDirectory<C> {
             |(name, value)| {
                 let set = value
                     .clone()
-                    .map(|value| set_xattr(change.subject, name.clone(), value));
+                    .map(|value| set_xattr(Target::Inode(change.subject), name.clone(), value));
                 set.into_iter().flat_map(|set| [statement.clone(), set])
             },
         ));
+        // `cp -a` gives a file away after it has created it.
+        let queued = self.mount.leases.lock().queue.queued_changes();
+        let mut states = queued.iter().rev().flat_map(|later| &later.predicted);
+        let owner = states
+            .find(|after| after.inode == change.subject)
+            .map_or(inode.uid, |after| after.uid);
         for _ in 0..ATTEMPTS_MAX {
             let diverting = async {
-                let mirror = self.mirror(parent, recovery).await?;
-                self.create_beside(&mirror, &name, inode, Some((&statement, &acls)))
+                let mirror = self.mirror(parent, owner, recovery).await?;
+                self.create_beside(&mirror, &name, inode, Some(&statement), &acls)
                     .await
             };
             if let Some((_, path)) = after_attempt(diverting.await, recovery)? {
@@ -145,14 +165,36 @@ impl<C: Cluster> RecoveryDirectory<C> {
         Ok(None)
     }
 
+    /// Creates the counterpart of one of [`Recovery::unborn`], without data, and returns its path.
+    pub(super) async fn store_unborn(
+        &self,
+        inode: InodeNumber,
+        recovery: &mut Recovery,
+    ) -> Result<Option<String>, FsError> {
+        let Some(Unborn { place, new }) = recovery.unborn.get(&inode).cloned() else {
+            return Ok(None);
+        };
+        let storing = async {
+            if new.kind == NewKind::Directory {
+                return self.mirror(inode, new.uid, recovery).await;
+            }
+            let mirror = self.mirror(place.0, new.uid, recovery).await?;
+            self.create_beside(&mirror, &place.1, &self.permitted(new), None, &[])
+                .await
+        };
+        Ok(after_attempt(storing.await, recovery)?.map(|(_, path)| path))
+    }
+
     /// Saves a copy of `inode` as applications on this mount see it: its committed data, overlaid with the
     /// sealed packs of `file`. Returns the path, or `None` if it is not a regular file or the cluster rejects
     /// the copy. The caller holds the commit lock, and must retry later after an error.
+    ///
+    /// `places` are the names that this mount knows for the file. The copy gets the first.
     pub(super) async fn store_copy(
         &self,
         inode: InodeNumber,
         file: Option<&OpenInode<C>>,
-        place: Option<ParentAndName>,
+        places: &[ParentAndName],
         recovery: &mut Recovery,
     ) -> Result<Option<String>, FsError> {
         let (packs, seen) = file.map_or((Vec::new(), None), |file| {
@@ -176,8 +218,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
             (packs, seen)
         });
         let rewritten = after_truncation(&packs);
-        let (parent, name) = match place {
-            Some(place) => place,
+        let (parent, name) = match places.first() {
+            Some(place) => place.clone(),
             None => (self.top(), name_by_number("file", inode)?),
         };
         for _ in 0..ATTEMPTS_MAX {
@@ -190,11 +232,18 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 return Ok(None);
             };
             let copying = async {
-                let (copy, mut path) = self.create_copy(seen, (parent, &name), recovery).await?;
                 let shared_bytes = match &original {
                     Some(original) if rewritten.is_none() => original.size.min(seen.size),
                     _ => 0,
                 };
+                // The copy is completed with the current data, which may have been written for another owner, or
+                // in a place that this one cannot reach.
+                let is_owners = match &original {
+                    Some(now) if shared_bytes > 0 => now.uid == seen.uid && self.is_at(inode, places).await?,
+                    _ => !places.is_empty(),
+                };
+                let reader = if is_owners { seen.uid } else { 0 };
+                let (copy, mut path) = self.create_copy(seen, (parent, &name), reader, recovery).await?;
                 if shared_bytes == 0 || self.fits_quotas(copy, seen.allocated_bytes).await? {
                     self.share_content(inode, copy, shared_bytes).await?;
                 } else {
@@ -296,12 +345,24 @@ impl<C: Cluster> RecoveryDirectory<C> {
             .map(drop)
     }
 
+    /// Whether one of `places` still names `inode`.
+    async fn is_at(&self, inode: InodeNumber, places: &[ParentAndName]) -> Result<bool, FsError> {
+        for (parent, name) in places {
+            let found = unless_rejected(self.mount.cluster.ask(Query::lookup(*parent, name.clone())).await)?;
+            if found.is_some_and(|found| found.inode == inode) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Returns the copy that is being filled. If there is none, creates an empty file with the owner and mode
-    /// of `seen`.
+    /// of `seen`, which only `reader` and root can reach.
     async fn create_copy(
         &self,
         seen: &Attributes,
         (parent, name): (InodeNumber, &Name),
+        reader: u32,
         recovery: &mut Recovery,
     ) -> Result<Stored, FsError> {
         if let Some((original, copy)) = &recovery.copy
@@ -315,9 +376,9 @@ impl<C: Cluster> RecoveryDirectory<C> {
             uid: seen.uid,
             gid: seen.gid,
         };
-        let mirror = self.mirror(parent, recovery).await?;
+        let mirror = self.mirror(parent, reader, recovery).await?;
         let copy = self
-            .create_beside(&mirror, name, &self.permitted(new), None)
+            .create_beside(&mirror, name, &self.permitted(new), None, &[])
             .await?;
         recovery.copy = Some((seen.inode, copy.clone()));
         Ok(copy)
@@ -345,48 +406,75 @@ impl<C: Cluster> RecoveryDirectory<C> {
         Ok(())
     }
 
-    /// Returns the counterpart of `directory` in the recovery directory, creating missing directories on its
+    /// Returns the counterpart of `directory` for the files of `owner`, creating missing directories on its
     /// path.
-    async fn mirror(&self, directory: InodeNumber, recovery: &mut Recovery) -> Result<Stored, FsError> {
+    async fn mirror(
+        &self,
+        directory: InodeNumber,
+        owner: u32,
+        recovery: &mut Recovery,
+    ) -> Result<Stored, FsError> {
         let mut missing = Vec::new();
         let mut at = directory;
         let mut mirror = loop {
-            if let Some(mirror) = recovery.mirrors.get(&at) {
+            if let Some(mirror) = recovery.mirrors.get(&(owner, at)) {
                 break mirror.clone();
             }
-            let (parent, name) = if at == self.top() {
-                let incident = self.create_incident_directory().await?;
-                recovery.mirrors.insert(at, incident.clone());
+            if at == self.top() {
+                let incident = self.create_incident_directory(owner).await?;
+                recovery.mirrors.insert((owner, at), incident.clone());
                 break incident;
-            } else if let Some(place) = self.place_of(at).await? {
-                place
-            } else {
-                // Another mount has removed it.
-                (self.top(), name_by_number("directory", at)?)
+            }
+            let (Unborn { place, new }, acl) = match recovery.unborn.get(&at) {
+                Some(unborn) => (unborn.clone(), None),
+                None => self.original_of(at).await?,
             };
-            missing.push((at, name));
-            at = parent;
+            missing.push((at, place.1, new, acl));
+            at = place.0;
         };
-        for (directory, name) in missing.into_iter().rev() {
+        for (directory, name, new, acl) in missing.into_iter().rev() {
+            let acl =
+                Vec::from_iter(acl.map(|acl| set_xattr(Target::Created(0), AclKind::Access.name(), acl)));
             mirror = self
-                .create_beside(&mirror, &name, &self.permitted(PRIVATE_DIRECTORY), None)
+                .create_beside(&mirror, &name, &self.permitted(new), None, &acl)
                 .await?;
-            recovery.mirrors.insert(directory, mirror.clone());
+            recovery.mirrors.insert((owner, directory), mirror.clone());
         }
         Ok(mirror)
     }
 
-    async fn create_incident_directory(&self) -> Result<Stored, FsError> {
-        let time = jiff::Timestamp::from_second(self.mount.cluster.now().seconds).unwrap_or_default();
-        let mut name = format!(
-            "{}-{}",
-            time.strftime("%Y%m%dT%H%M%SZ"),
-            self.mount.cluster.session()
-        );
+    /// Returns the place, the permissions and the ACL that the counterpart of `directory` gets.
+    async fn original_of(&self, directory: InodeNumber) -> Result<(Unborn, Option<Bytes>), FsError> {
+        let cluster = &self.mount.cluster;
+        if let Some(found) = unless_rejected(cluster.ask(Query::attributes(directory)).await)?
+            && let Some(place) = self.place_of(directory, found.parent).await?
+        {
+            let Attributes { mode, uid, gid, .. } = found;
+            let has_fixed_owner = cluster.scope().is_some_and(|scope| scope.owner.is_some());
+            let acl = match found.xattr_count > 0 && !has_fixed_owner {
+                true => unless_rejected(cluster.ask(Query::xattr(directory, AclKind::Access.name())).await)?,
+                false => None,
+            };
+            let kind = NewKind::Directory;
+            let new = NewInode { kind, mode, uid, gid };
+            return Ok((Unborn { place, new }, acl));
+        }
+        // Another mount has removed it.
+        let place = (self.top(), name_by_number("directory", directory)?);
+        let new = PRIVATE_DIRECTORY;
+        Ok((Unborn { place, new }, None))
+    }
+
+    async fn create_incident_directory(&self, owner: u32) -> Result<Stored, FsError> {
+        let cluster = &self.mount.cluster;
+        let mut name = format!("{}-{}", timestamp(cluster.now()), cluster.session());
         let create = Operation::Create {
             parent: Target::Inode(self.top()),
             name: Name::new(RECOVERY_DIRECTORY)?,
-            inode: self.permitted(PRIVATE_DIRECTORY),
+            inode: self.permitted(NewInode {
+                mode: LISTED_MODE,
+                ..PRIVATE_DIRECTORY
+            }),
             existing: IfExists::Open,
         };
         let parent = match self.send_alone(create).await {
@@ -395,25 +483,33 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 name = format!("{RECOVERY_DIRECTORY}-{name}");
                 (self.top(), String::new())
             }
-            outcome => (entry_of(&outcome?)?.inode, format!("/{RECOVERY_DIRECTORY}")),
+            outcome => {
+                let found = entry_of(&outcome?)?;
+                // Earlier releases made it private, as well as each incident in it.
+                if owner != 0 && (found.uid, found.mode & 0o777) == (0, PRIVATE_DIRECTORY.mode) {
+                    let changes = AttributeChanges {
+                        mode: Some(LISTED_MODE),
+                        ..AttributeChanges::default()
+                    };
+                    unless_rejected(self.change(found.inode, changes).await)?;
+                }
+                (found.inode, format!("/{RECOVERY_DIRECTORY}"))
+            }
         };
-        self.create_beside(
-            &parent,
-            &Name::new(name)?,
-            &self.permitted(PRIVATE_DIRECTORY),
-            None,
-        )
-        .await
+        let incident = self.permitted(NewInode {
+            uid: owner,
+            ..PRIVATE_DIRECTORY
+        });
+        self.create_beside(&parent, &Name::new(name)?, &incident, None, &[])
+            .await
     }
 
-    /// Returns the parent and the name of a directory; `None` if the directory is no longer in its parent's
-    /// listing.
-    async fn place_of(&self, directory: InodeNumber) -> Result<Option<ParentAndName>, FsError> {
-        let Some(Attributes { parent, .. }) =
-            unless_rejected(self.mount.cluster.ask(Query::attributes(directory)).await)?
-        else {
-            return Ok(None);
-        };
+    /// Returns the name of `directory` with its `parent`; `None` if it is no longer in that listing.
+    async fn place_of(
+        &self,
+        directory: InodeNumber,
+        parent: InodeNumber,
+    ) -> Result<Option<ParentAndName>, FsError> {
         let mut after = 0;
         loop {
             let list = Query::read_directory(parent, after, DIRECTORY_REPLY_BYTES_MAX, EntryDetail::Name);
@@ -429,14 +525,15 @@ impl<C: Cluster> RecoveryDirectory<C> {
         }
     }
 
-    /// Creates `inode` in `parent` as `name`, or as `name.~N~` if that is taken. For a deferred creation,
-    /// `deferred` has its marker, which supplies the inode number, and the operations that follow.
+    /// Creates `inode` in `parent` as `name`, or as `name.~N~` if that is taken. A deferred creation has
+    /// a `marker`, which supplies the inode number. The operations `then` follow in the same command.
     async fn create_beside(
         &self,
         (parent, path): &Stored,
         name: &Name,
         inode: &NewInode,
-        deferred: Option<(&Operation, &[Operation])>,
+        marker: Option<&Operation>,
+        then: &[Operation],
     ) -> Result<Stored, FsError> {
         let mut free = name.clone();
         let mut taken = 0;
@@ -447,10 +544,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 inode: inode.clone(),
                 existing: IfExists::Refuse,
             };
-            let command = match deferred {
-                Some((statement, then)) => Command::of([&[statement.clone(), create], then].concat()),
-                None => Command::single(create),
-            };
+            let operations = marker.into_iter().chain([&create]).chain(then);
+            let command = Command::of(operations.cloned().collect());
             match self.send(command).await {
                 Err(FsError::Exists) => taken += 1,
                 outcome => {
@@ -503,9 +598,15 @@ fn mode_mask(original: &Attributes) -> u16 {
     if original.xattr_count > 0 { !0o077 } else { !0 }
 }
 
-fn set_xattr(inode: InodeNumber, name: XattrName, value: bytes::Bytes) -> Operation {
+/// Formats `time` for a name that sorts by it.
+pub(super) fn timestamp(time: Timestamp) -> impl std::fmt::Display {
+    let time = jiff::Timestamp::from_second(time.seconds).unwrap_or_default();
+    time.strftime("%Y%m%dT%H%M%SZ")
+}
+
+fn set_xattr(inode: Target, name: XattrName, value: Bytes) -> Operation {
     Operation::SetXattr {
-        inode: Target::Inode(inode),
+        inode,
         name,
         value,
         mode: XattrMode::Set,
@@ -527,7 +628,10 @@ fn after_attempt<T>(result: Result<T, FsError>, recovery: &mut Recovery) -> Resu
         Err(FsError::AccessDenied) => Ok(None),
         Err(error) => {
             tracing::error!(%error, "cannot store a file in the recovery directory");
-            *recovery = Recovery::default();
+            *recovery = Recovery {
+                unborn: std::mem::take(&mut recovery.unborn),
+                ..Recovery::default()
+            };
             Ok(None)
         }
     }

@@ -6,58 +6,73 @@
 //! - Later entries in the queue do not remove, replace or overwrite anything.
 //! - Data that cannot be stored at its path is saved in the recovery directory. Its entry stays queued until
 //!   then.
+//! - Data that cannot even be saved there, as after a fence, stays on the local disk ([`super::saving`]).
 //! - Later changes to the attributes of such a file go to the saved copy.
 //! - If a change of permissions is rejected, the later data of that file is saved there too. For a directory,
 //!   that holds for all later names and data, because the mount cannot tell which files are below it.
 //! - Syncs of the affected files and directories fail, and the log explains what happened.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorumfs_proto::command::{AttributeChanges, NameUse, NewKind, Target};
 use quorumfs_proto::conflict::{Intent, Seen};
 use quorumfs_proto::rules::xattrs::Access;
 use quorumfs_proto::{
     AclKind, Attributes, Command, FileKind, FsError, InodeNumber, Operation, Query, XattrName,
 };
+use serde::{Deserialize, Serialize};
 
 use super::WriteBack;
 use super::recovery::Recovery;
-use crate::state::buffer::{Pack, after_truncation};
+use crate::state::buffer::{Pack, after_truncation, packs_of};
 use crate::state::failures::ReportedBy;
 use crate::state::pending::Through;
 use crate::state::queue::Change;
-use crate::write::send::{Requester, Source};
+use crate::write::send::{Entries, Part, Requester, Source};
 use crate::write::validation::unless_rejected;
 use crate::{Cluster, Durability, OpenInode};
 
 /// The state from the first rejection until the entries that followed it are decided.
 #[derive(Debug, Default)]
 pub(super) struct Incident {
+    /// Shared, because the queue may be saved while an entry is being committed.
+    pub(super) rules: Arc<Mutex<IncidentRules>>,
+    recovery: Recovery,
+}
+
+/// What an incident means for the later entries. Saved queues store this.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct IncidentRules {
     /// The number of the last queue entry that belongs to the incident; 0 while nothing was rejected.
-    through: u64,
+    pub(super) through: u64,
     /// The new inodes that were created in the recovery directory instead of at their paths.
-    diverted: HashSet<InodeNumber>,
+    diverted: BTreeSet<InodeNumber>,
     /// The files whose data was conflicting.
-    conflicting: HashSet<InodeNumber>,
+    conflicting: BTreeSet<InodeNumber>,
     /// Whether a directory did not get the permissions that an application has set.
     is_unprotected: bool,
-    recovery: Recovery,
 }
 
 impl Incident {
     /// Whether an earlier entry was rejected.
     pub(super) fn is_open(&self) -> bool {
-        self.through > 0
+        self.rules.lock().through > 0
+    }
+
+    fn has_diverted(&self, inode: InodeNumber) -> bool {
+        self.rules.lock().diverted.contains(&inode)
     }
 
     /// Ends the incident once all its entries are decided. `decided` is the number of the last decided entry.
     pub(super) fn end_after(&mut self, decided: u64) {
-        if self.is_open() && decided >= self.through {
-            *self = Incident::default();
+        let rules = &mut *self.rules.lock();
+        if (1..=decided).contains(&rules.through) {
+            (*rules, self.recovery) = Default::default();
         }
     }
 
@@ -72,20 +87,21 @@ impl Incident {
     /// Whether additions to `inode` may reach users whom the rejected permissions of a directory were to
     /// exclude.
     fn exposes(&self, inode: InodeNumber) -> bool {
-        self.is_unprotected && !self.diverted.contains(&inode)
+        !self.has_diverted(inode) && self.rules.lock().is_unprotected
     }
 
     /// Whether `packs` must not be written to `file`, because they would destroy committed data or be exposed
     /// during an incident.
     pub(super) fn forbids<Put>(&self, file: &crate::handles::SharedInode<Put>, packs: &[Arc<Pack>]) -> bool {
-        self.is_open() && !self.diverted.contains(&file.inode) && {
+        self.is_open() && !self.has_diverted(file.inode) && {
+            let is_exposed = self.exposes(file.inode);
             let state = file.state.lock();
             // Data whose caller still waits is in the queue only to keep its order, and would otherwise be
             // committed directly.
             let packs = &packs[..packs.partition_point(|pack| state.pending().is_acknowledged(pack))];
             let size = state.committed.as_ref().map_or(0, |committed| committed.size);
             let mut ranges = packs.iter().flat_map(|pack| &pack.ranges);
-            ranges.any(|range| self.is_unprotected || range.file_offset < size)
+            ranges.any(|range| is_exposed || range.file_offset < size)
                 || (size > 0 && after_truncation(packs).is_some())
         }
     }
@@ -94,11 +110,11 @@ impl Incident {
 impl<C: Cluster> WriteBack<C> {
     /// Whether `change` sets the attributes of a file whose data is conflicting, or will be.
     pub(super) fn belongs_to_conflicting(&self, change: &Change, incident: &Incident) -> bool {
+        let was_conflicting = incident.rules.lock().conflicting.contains(&change.subject);
         matches!(
             change.operations[1],
             Operation::SetAttributes { .. } | Operation::SetXattr { .. } | Operation::RemoveXattr { .. }
-        ) && (incident.conflicting.contains(&change.subject)
-            || self.doomed_file(change.subject, incident).is_some())
+        ) && (was_conflicting || self.doomed_file(change.subject, incident).is_some())
     }
 
     /// Returns the file `inode` if it has pending data that must not be committed.
@@ -144,12 +160,10 @@ impl<C: Cluster> WriteBack<C> {
             return Ok(());
         }
         self.open_incident(incident);
-        if change.access.is_some()
-            && error == Some(FsError::Stale)
-            && !incident.diverted.contains(&change.subject)
+        if change.access.is_some() && error == Some(FsError::Stale) && !incident.has_diverted(change.subject)
         {
             // What follows may be meant only for those whom the rejected permissions admit.
-            incident.is_unprotected |= change
+            incident.rules.lock().is_unprotected |= change
                 .predicted
                 .iter()
                 .any(|after| after.kind == FileKind::Directory);
@@ -193,19 +207,33 @@ impl<C: Cluster> WriteBack<C> {
                 }
                 path
             }
-            (Some(place), _) if !incident.diverted.contains(&change.subject) => {
+            (Some(place), _) if !incident.has_diverted(change.subject) => {
                 let file = self.mount.open.find(change.subject);
                 let _lock = match &file {
                     Some(file) => Some(file.lock_after_append().await?),
                     None => None,
                 };
                 let _upload = self.uploads.begin();
+                let mut places = vec![place];
+                places.extend(
+                    change
+                        .names
+                        .iter()
+                        .cloned()
+                        .chain(self.recovery.name_of(change.subject)),
+                );
                 self.recovery
-                    .store_copy(change.subject, file.as_ref(), Some(place), &mut incident.recovery)
+                    .store_copy(change.subject, file.as_ref(), &places, &mut incident.recovery)
                     .await?
             }
             _ => None,
         };
+        let is_dropped = stored_as.is_none()
+            && change.created.is_some()
+            && self.mount.options.durability == Durability::Fsync;
+        if is_dropped || error == Some(FsError::AccessDenied) {
+            self.keep_on_disk().await;
+        }
         let change_text = Command::single(operation.clone()).to_string();
         tracing::warn!(
             change = change_text,
@@ -289,7 +317,7 @@ impl<C: Cluster> WriteBack<C> {
         if change
             .names
             .iter()
-            .any(|(directory, _)| incident.diverted.contains(directory))
+            .any(|(directory, _)| incident.has_diverted(*directory))
         {
             self.note_diversion(change, incident);
             self.report(change.inodes.iter().copied());
@@ -303,7 +331,7 @@ impl<C: Cluster> WriteBack<C> {
     }
 
     fn note_diversion(&self, change: &Change, incident: &mut Incident) {
-        incident.diverted.insert(change.subject);
+        incident.rules.lock().diverted.insert(change.subject);
         if matches!(&change.operations[1], Operation::Create { inode, .. } if inode.kind == NewKind::Directory)
         {
             self.diverted.add(change.subject);
@@ -334,7 +362,7 @@ impl<C: Cluster> WriteBack<C> {
             return Ok(());
         }
         self.open_incident(incident);
-        incident.conflicting.insert(file.inode);
+        incident.rules.lock().conflicting.insert(file.inode);
         self.save_content(file, error, &mut incident.recovery).await
     }
 
@@ -367,6 +395,9 @@ impl<C: Cluster> WriteBack<C> {
             || !matches!(error, FsError::NoSpace | FsError::QuotaExceeded)
             || file.state.lock().lost_with.is_some()
         {
+            if error == FsError::AccessDenied || self.is_saved(file) {
+                Box::pin(self.keep_on_disk()).await;
+            }
             // Without the leader's reports, nothing would stop further writes. That suits an upload, which
             // fails as a whole. No amount of space helps a file that was never created.
             self.mount.discard_failed(file, packs, error);
@@ -406,8 +437,11 @@ impl<C: Cluster> WriteBack<C> {
         let _upload = self.uploads.begin();
         let stored_as = self
             .recovery
-            .store_copy(file.inode, Some(file), place.clone(), recovery)
+            .store_copy(file.inode, Some(file), place.as_slice(), recovery)
             .await?;
+        if stored_as.is_none() {
+            self.keep_on_disk().await;
+        }
         tracing::warn!(
             inode = %file.inode,
             error = error.map(tracing::field::display),
@@ -490,19 +524,23 @@ impl<C: Cluster> WriteBack<C> {
         let mut parts = Vec::from_iter(packs.iter().flat_map(|pack| pack.parts()));
         parts.sort_by_key(|part| part.offset);
         let data = Bytes::from(Vec::from_iter(parts.iter().flat_map(|part| &part.bytes).copied()));
+        let part = Part {
+            open_inode: file,
+            packs: &packs_of(0, data),
+            source: Source::Append(privileges),
+        };
+        let entries = Entries {
+            appended: youngest.sequence,
+            ..Entries::default()
+        };
         match self
             .mount
-            .send_unbuffered(file, (0, data), Source::Append(privileges), Requester::Nobody)
+            .send_together(&[part], &entries, &|_| {}, Requester::Nobody)
             .await
         {
-            Ok(()) => self
-                .mount
-                .dirty
-                .remove_packs_to(file, &mut file.state.lock(), youngest.sequence),
-            Err(FsError::NoSpace) => return Err(FsError::NoSpace),
-            Err(_) => return Ok(false),
+            Err(FsError::NoSpace) => Err(FsError::NoSpace),
+            sent => Ok(sent.is_ok()),
         }
-        Ok(true)
     }
 
     /// Whether the cluster already has the state that `change` would produce: another mount has removed the
@@ -578,7 +616,8 @@ impl<C: Cluster> WriteBack<C> {
     fn open_incident(&self, incident: &mut Incident) {
         self.forget_predictions();
         let queue = &mut self.mount.leases.lock().queue;
-        incident.through = self.expose(queue).unwrap_or(0);
+        let last = self.expose(queue).unwrap_or(0);
+        incident.rules.lock().through = last;
     }
 
     fn report(&self, inodes: impl IntoIterator<Item = InodeNumber>) {

@@ -23,6 +23,7 @@ use quorumfs_local::output::{complain, operands, print_result};
 use quorumfs_local::settings::{CA_DIRECTORY, DEFAULT_FILE, Settings};
 use quorumfs_local::system::{self, systemctl};
 use quorumfs_runtime::mount_string::MountString;
+use quorumfs_runtime::saved_queues::SavedQueue;
 use quorumfs_runtime::{Retry, mount_table};
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use serde_json::json;
@@ -146,6 +147,17 @@ fn leave_mount(directory: &Path) -> anyhow::Result<String> {
     };
     let directory = mount.directory.to_string_lossy();
     unmount(&directory)?;
+    // Their commit or recovery needs the token and the entry in fstab.
+    if let Some(saved) = SavedQueue::all()
+        .iter()
+        .find(|saved| saved.mount_point == mount.directory)
+    {
+        bail!(
+            "{directory} is unmounted, but still set up, because {}. To discard them instead, run `rm -r {}`. Then repeat this command",
+            super::sync::describe(saved),
+            quorumfs_local::output::quoted(&saved.path)
+        );
+    }
     if let Err(error) = make_mutable(&mount.directory) {
         complain!("{directory} is still immutable ({error}); to reuse it, run `chattr -i` on it");
     }

@@ -136,7 +136,7 @@ impl OperationKind {
             Operation::Append { .. } => OperationKind::Append,
             Operation::SetXattr { .. } | Operation::SetObject { .. } => OperationKind::SetXattr,
             Operation::RemoveXattr { .. } => OperationKind::RemoveXattr,
-            Operation::ReleaseUnlinked { .. } => OperationKind::Release,
+            Operation::ReleaseUnlinked { .. } | Operation::Resume(_) => OperationKind::Release,
             Operation::Locks { .. }
             | Operation::ReclaimLocks { .. }
             | Operation::ReclaimSharedLocks { .. }

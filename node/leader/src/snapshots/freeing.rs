@@ -123,6 +123,13 @@ impl SnapshotKeeper {
         if self.prune_if_due(rounds, is_pressed).await? {
             return Ok(Outlook::Freeing);
         }
+        if is_pressed && let Some(session) = self.context.view().dormant_holder()? {
+            self.write_path
+                .housekeep(LogBody::DropDormantHolds(session))
+                .await?;
+            warn!(%session, "released the deleted files that an absent mount had open, because space is low");
+            return Ok(Outlook::Freeing);
+        }
         rounds
             .expected
             .take_if(|expected| expected.is_over(self.space.supplied_bytes()));

@@ -134,6 +134,7 @@ impl RowWriter {
             }
             // The remaining entries have nothing to return.
             LogBody::FenceMount { session } => self.fence_mount(*session)?,
+            LogBody::DropDormantHolds(session) => self.drop_dormant_holds(*session)?,
             LogBody::ForgetSession { session } => self.forget_session(*session)?,
             LogBody::ReclaimUnlinked { inode, extents_max } => reclaim_step(self, *inode, *extents_max)?,
             LogBody::SetReplicas { replicas } => {

@@ -26,6 +26,7 @@ use crate::sessions::apply::deferred::{
     begin_deferred_permissions, is_late, recalled_for, require_content_version, require_unchanged,
     require_unwritten, reserve_inodes,
 };
+use crate::sessions::apply::resumption::resume;
 use crate::sessions::apply::write_leases::record_write_leases;
 use crate::sessions::deferral::Deferred;
 use crate::simulation::step_limit;
@@ -118,6 +119,7 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
         Operation::Locks { inode, action } => change_locks(transaction, *inode, action),
         Operation::ReclaimLocks { from, inodes } => reclaim_locks(transaction, *from, inodes),
         Operation::ReclaimSharedLocks { from, files } => reclaim_shared_locks(transaction, *from, files),
+        Operation::Resume(predecessors) => resume(transaction, predecessors),
         Operation::Deferred { at, inode, other } => begin_deferred(transaction, *at, *inode, *other),
         Operation::DeferredWriteV1 {
             inode,

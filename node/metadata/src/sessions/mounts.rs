@@ -20,7 +20,12 @@ use crate::view::View;
 rows_of_meta! {
     /// A row stays when its mount returns, because the earlier sessions still name that mount.
     AbsentMounts(b"absent_mount", MountId, AbsentMount),
+    /// The session that has resumed a session. The row is removed when the earlier one is forgotten.
+    Successors(b"successor", SessionId, SessionId),
 }
+
+/// The successor of the sessions of a fenced machine.
+pub(crate) const FENCED: SessionId = SessionId(0);
 
 /// What is known of a mount after the end of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +72,12 @@ impl View {
                 let mount = self
                     .get::<AbsentMounts>(&id)?
                     .filter(|mount| mount.fenced.is_none());
-                mount.and_then(|mount| mount.sessions().position(|own| own == session))
+                // Only the record of a resumed session can stop a copy of its mount.
+                let is_resumed = self
+                    .get::<Successors>(&session)?
+                    .is_some_and(|next| next != FENCED);
+                let own = mount.and_then(|mount| mount.sessions().position(|own| own == session));
+                own.or(is_resumed.then_some(usize::MAX))
             } else {
                 // Only its locks show that an older mount may return.
                 let locked = self.collect_keys::<LockSessions>(KeyRange::prefix(&session), 1)?;

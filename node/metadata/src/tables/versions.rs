@@ -71,7 +71,7 @@ single_layout! {
     quorumfs_proto::layout::LayoutTable,
     quorumfs_proto::scope::Owner, quorumfs_proto::Sha256,
     super::sorted_names::SortedEntry, (InodeNumber, Vec<u8>),
-    InodeNumber, crate::tokens::tables::ScopeOrigin,
+    InodeNumber, quorumfs_proto::SessionId, crate::tokens::tables::ScopeOrigin,
     OmissionRecord, WalkRecord, ClusterKey, MountToken, NumberBlock, ScopeRecord, TokenId, Vec<TokenId>, Vec<quorumfs_proto::Name>,
     (), bool, u32, u64, String, Bytes, Option<Bytes>, Vec<InodeNumber>, Vec<PathLock>, ChunkRecord, DirentRecord, ExtentRecord, FileLocks,
     MetaRecord, OrphanRecord, QuotaRecord, Schedule, SessionKey, SessionRecord, Snapshot, SnapshotCounter, SymlinkTarget, Token,

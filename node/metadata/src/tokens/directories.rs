@@ -1,10 +1,11 @@
 //! Finds out what has become of the directories of scopes: where they are now, and which a restore has
 //! brought back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{InodeNumber, Name};
+use quorumfs_proto::{FileKind, InodeNumber, Name};
 
 use crate::fault::{Failure, StorageFault};
 use crate::namespace::names::Budget;
@@ -42,6 +43,20 @@ impl View {
         }
         path.reverse();
         Ok(Some(path))
+    }
+
+    /// Returns each recovery directory that has incidents, and their number. A confined mount uses the one in
+    /// the root of its scope.
+    pub fn recovery_directories(&self) -> Vec<(InodeNumber, u64)> {
+        let roots = self.summary.scopes.roots.keys().copied();
+        let tops = BTreeSet::from_iter(roots.chain([InodeNumber::ROOT]));
+        let found = tops
+            .into_iter()
+            .filter_map(|top| self.lookup(top, &Name::new(RECOVERY_DIRECTORY).ok()?).ok());
+        found
+            .filter(|found| found.kind == FileKind::Directory && found.size > 0)
+            .map(|directory| (directory.inode, directory.size))
+            .collect()
     }
 
     /// Returns the roots of the scopes that have no tokens.

@@ -99,7 +99,7 @@ impl RowWriter {
 
     /// Drops the session's hold on the inode. The hold must exist. Returns whether the inode can be freed
     /// now.
-    fn drop_hold(&mut self, session: SessionId, inode: InodeNumber) -> Result<bool, StorageFault> {
+    pub(super) fn drop_hold(&mut self, session: SessionId, inode: InodeNumber) -> Result<bool, StorageFault> {
         self.remove::<Holds>(&(session, inode));
         let mut record = self.unlinked(inode)?;
         record.holds = record.holds.checked_sub(1).ok_or_else(|| {
@@ -178,7 +178,12 @@ impl RowWriter {
 
     /// Adds a hold of the session, if the inode lost its last name after `mark` and within the range of the
     /// reply.
-    fn hold(&mut self, answer: &UnlinkedReply, mark: u64, inode: InodeNumber) -> Result<(), StorageFault> {
+    pub(super) fn hold(
+        &mut self,
+        answer: &UnlinkedReply,
+        mark: u64,
+        inode: InodeNumber,
+    ) -> Result<(), StorageFault> {
         let key = (answer.session, inode);
         if let Some(mut record) = self.get::<Unlinked>(&inode)?
             && record.since > mark

@@ -13,7 +13,6 @@ use quorumfs_api::health::Problem;
 use quorumfs_node_cluster::replication::report::MemberReport;
 use quorumfs_node_cluster::replication::rpc::without_errno;
 use quorumfs_node_storage::{DiskState, DiskStatus};
-use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::layout::Slot;
 use quorumfs_wire as wire;
 use serde::{Deserialize, Serialize};
@@ -111,6 +110,7 @@ pub(super) enum Finding<'a> {
         members: Vec<Slot>,
     },
     RecoveredFiles {
+        paths: &'a [String],
         incidents: u64,
     },
     BackupOverdue(&'a BackupJobView),
@@ -306,10 +306,11 @@ impl Finding<'_> {
                  replace the disk, then delete them with `quorumfs backup prune`, or keep them with `quorumfs backup verify \
                  {name} --acknowledge`"
             ),
-            Finding::RecoveredFiles { incidents } => format!(
-                "recovered files need attention: /{RECOVERY_DIRECTORY} in the root of the cluster has files from {} in which a mount \
-                 could not commit its deferred changes; as root, move back what you want to keep, then remove the directory",
-                counted(*incidents, "incident")
+            Finding::RecoveredFiles { incidents, paths } => format!(
+                "recovered files need attention: the cluster has files from {} in which a mount could not commit its changes, in \
+                 {}; move back what you want to keep, then remove the directory as root",
+                counted(*incidents, "incident"),
+                paths.join(" and ")
             ),
         }
     }

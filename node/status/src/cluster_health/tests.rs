@@ -195,6 +195,7 @@ fn recovered_files_are_reported_and_leave_the_cluster_well() {
     assert!(health_of(facts("ppp")).notices.is_empty());
     let health = health_of(Facts {
         recovered_incidents: 2,
+        recovery_paths: vec!["/quorumfs-recovered".into()],
         ..facts("ppp")
     });
     assert_eq!(health.state, ClusterState::Healthy);

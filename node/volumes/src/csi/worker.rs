@@ -84,16 +84,16 @@ impl Worker {
             let cluster = self.contact.connect(timeout)?;
             let token = token_name(id, &self.name);
             store::require(&cluster, id)?;
-            let top = if is_repeated {
-                let stored = self
-                    .host
-                    .mount_string(&key)
-                    .map(|string| string.token)
-                    .unwrap_or_default();
+            let mut kept = None;
+            // A new token could not commit a saved queue.
+            if is_repeated || self.host.has_saved_queue(&key) {
                 let mut tokens = cluster.tokens()?.into_iter().map(|(token, _)| token);
-                let found = tokens.find(|token| stored.contains(&format!("_{}_", token.id)));
-                found.ok_or_else(|| refusal(id))?.directory
+                kept = tokens.find(|token| self.host.has_token(&key, &token.id));
+            }
+            let top = if let Some(kept) = kept {
+                kept.directory
             } else {
+                ensure!(!is_repeated, refusal(id));
                 let top = store::token_directory(&cluster, id)?;
                 cluster.renew_token(&token, &top, |string| self.host.store(&key, string))?;
                 top

@@ -1,4 +1,5 @@
-//! Checks how `sync` and `updatedb` treat the mounts of this machine, however they were made.
+//! Checks how `sync` and `updatedb` treat the mounts of this machine, however they were made, and what
+//! they have left on its disk.
 //!
 //! Invariant: the findings are only notices, and a mount that does not reply causes none.
 
@@ -12,6 +13,7 @@ use quorumfs_local::output::quoted;
 use quorumfs_local::progress::in_background;
 use quorumfs_local::updatedb;
 use quorumfs_runtime::mount_table::{self, Mount};
+use quorumfs_runtime::saved_queues::SavedQueue;
 
 use super::CheckResult::Notice;
 use super::Examination;
@@ -19,7 +21,7 @@ use super::Examination;
 /// The reply needs no cluster, but the mount process may be stopped.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-const IS_OFF: &str = "that needs a mount by root without `nosync-listener`, Linux 6.18 or later, and /dev/loop-control \
+const IS_OFF: &str = "that needs a mount by root without `nosync-listener`, and access to loop devices \
     (`modprobe loop`). `journalctl -t quorumfs-mount` shows what is missing; fix it, and mount again";
 
 pub(super) fn check(found: &mut Examination) {
@@ -28,6 +30,9 @@ pub(super) fn check(found: &mut Examination) {
         table.iter().any(|mount| mount.kind == FILESYSTEM_TYPE) || !JoinedMount::all().is_empty();
     if has_mounts && updatedb::enters_mounts() {
         found.note(Notice, "locate", updatedb::advice());
+    }
+    for saved in SavedQueue::all() {
+        found.note(Notice, "saved queue", crate::commands::sync::describe(&saved));
     }
     let replies = Vec::from_iter(writable(&table).into_iter().map(|path| {
         let root = path.to_owned();
@@ -38,7 +43,7 @@ pub(super) fn check(found: &mut Examination) {
         if reply.recv_timeout(deadline.saturating_duration_since(Instant::now())) == Ok(true) {
             let path = path.to_string_lossy();
             let text = format!(
-                "plain `sync` commits nothing here: {IS_OFF}. Until then, use `sync {}`",
+                "plain `sync` commits nothing here: {IS_OFF}. Until then, use `quorumfs sync {}`",
                 quoted(&*path)
             );
             found.note(Notice, &path, text);

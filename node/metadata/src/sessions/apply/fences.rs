@@ -12,7 +12,8 @@ use crate::apply::writer::RowWriter;
 use crate::command::ApplyResult;
 use crate::fault::{Failure, StorageFault};
 use crate::limits::level;
-use crate::sessions::mounts::{AbsentMount, AbsentMounts};
+use crate::sessions::mounts::{AbsentMount, AbsentMounts, FENCED, Successors};
+use crate::store::overlay::KeyRange;
 use crate::tables::Sessions;
 
 /// Maximum number of fenced mounts.
@@ -57,6 +58,16 @@ impl RowWriter {
         }
         for (id, mount) in self.mount_records()? {
             self.fence_start(machine, id, mount)?;
+        }
+        // A later start with the same identity file may have replaced the record of one that has a saved queue.
+        if self.summary.feature_level >= level::RESUMPTION {
+            for (session, record) in self.collect::<Sessions>(KeyRange::ALL, usize::MAX)? {
+                if MountOrigin::of_description(&record.description)
+                    .is_some_and(|origin| origin.machine == machine)
+                {
+                    self.put::<Successors>(&session, &FENCED);
+                }
+            }
         }
         self.limit_fences(None)
     }

@@ -7,6 +7,7 @@ use crate::apply::writer::RowWriter;
 use crate::command::{ApplyResult, SessionKey};
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{COMMAND_FREED_EXTENTS_MAX, level};
+use crate::sessions::mounts::Successors;
 use crate::store::overlay::KeyRange;
 use crate::tables::{Departed, Lanes, SessionKeys, SessionRecord, Sessions, Silences};
 
@@ -71,7 +72,7 @@ impl RowWriter {
         Ok(opened)
     }
 
-    /// Ends a session. If its mount `may_return`, its locks stay dormant.
+    /// Ends a session. If its mount `may_return`, its locks and holds stay dormant.
     pub(crate) fn end_session(
         &mut self,
         session: SessionId,
@@ -87,10 +88,14 @@ impl RowWriter {
             self.sessions_mut().living.remove(&session);
             self.note_absence(session)?;
             self.forget_silence(session);
+            let keeps_holds = may_return && self.make_holds_dormant(session)?;
             self.remove_mark(session);
             self.end_write_leases(session)?;
             let pins = self.drop_pins(session, COMMAND_FREED_EXTENTS_MAX)?;
-            let holds = self.drop_holds(session, COMMAND_FREED_EXTENTS_MAX)?;
+            let holds = match keeps_holds {
+                true => 0,
+                false => self.drop_holds(session, COMMAND_FREED_EXTENTS_MAX)?,
+            };
             let locks = if may_return && has_dormant_locks {
                 self.make_locks_dormant(session)?
             } else {
@@ -107,6 +112,7 @@ impl RowWriter {
             // An administrator has evicted the mount just as its session expired. One step drops all dormant
             // locks.
             self.drop_locks(session, COMMAND_FREED_EXTENTS_MAX)?;
+            self.drop_dormant_holds(session)?;
         }
         Ok(ApplyResult::Done)
     }
@@ -127,6 +133,7 @@ impl RowWriter {
         }
         self.remove_existing::<Departed>(&session)?;
         self.remove_existing::<SessionKeys>(&session)?;
+        self.remove_existing::<Successors>(&session)?;
         let lanes = KeyRange::prefix(&session);
         // At most `LANES_MAX` rows.
         for (lane, _) in self.collect::<Lanes>(lanes, usize::MAX)? {

@@ -3,4 +3,5 @@
 pub(crate) mod deferred;
 pub(crate) mod fences;
 pub(crate) mod life_cycle;
+pub(crate) mod resumption;
 pub(crate) mod write_leases;

@@ -1,0 +1,90 @@
+//! Makes the accepted changes safe for `sync` and for a shutdown, which cannot report an error and must not
+//! wait for an absent cluster.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::{Duration, Instant};
+
+use futures::FutureExt as _;
+
+use super::Filesystem;
+use crate::{Cluster, Safety, spawn_commit};
+
+/// A commit that makes no progress for this time is not waited for. An election takes much less.
+const STALL_TIME: Duration = Duration::from_secs(5);
+/// If the local disk fails too, a commit without progress gets this time.
+const STALL_TIME_MAX: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How far the commits of a filesystem have come.
+#[derive(Clone, Copy)]
+struct CommitProgress {
+    put_steps: u64,
+    dirty_bytes: u64,
+    decided: u64,
+}
+
+impl CommitProgress {
+    /// Whether anything was sent or committed since `earlier`. New writes are no progress.
+    fn exceeds(self, earlier: CommitProgress) -> bool {
+        self.put_steps > earlier.put_steps
+            || self.dirty_bytes < earlier.dirty_bytes
+            || self.decided > earlier.decided
+    }
+}
+
+impl<C: Cluster> Filesystem<C> {
+    /// Says that no call may succeed any more, so that the next commit or save has all accepted changes.
+    pub fn disconnect(&self) {
+        self.is_disconnected.store(true, SeqCst);
+    }
+
+    /// Whether [`Filesystem::disconnect`] was called. A call must check this after it has taken effect.
+    pub fn is_disconnected(&self) -> bool {
+        self.is_disconnected.load(SeqCst)
+    }
+
+    /// Commits all accepted changes. If that fails, stalls or takes longer than `limit`, it saves them on the
+    /// local disk instead, and the commit goes on. Failures are left to `fsync` and to the unmount.
+    pub async fn commit_or_save(self: &Arc<Self>, limit: Duration) -> Safety {
+        let safety = self.write_back.safety();
+        if safety != Safety::InMemory {
+            return safety;
+        }
+        let this = Arc::clone(self);
+        let mut committing = spawn_commit(async move { this.commit_all().await }).fuse();
+        let began = Instant::now();
+        let (mut before, mut progress_at, mut has_failed) = (self.commit_progress(), began, false);
+        let mut tried_at = None;
+        loop {
+            match tokio::time::timeout(POLL_INTERVAL, &mut committing).await {
+                Ok(Ok(())) => return Safety::Committed,
+                Ok(Err(_)) if self.mount.options.saving.is_none() => return self.write_back.safety(),
+                ended => has_failed |= ended.is_ok(),
+            }
+            let now = self.commit_progress();
+            if now.exceeds(std::mem::replace(&mut before, now)) {
+                progress_at = Instant::now();
+            }
+            let is_over = began.elapsed() >= limit || progress_at.elapsed() >= STALL_TIME_MAX;
+            let is_stalled =
+                has_failed || progress_at.elapsed() >= STALL_TIME || self.cluster().is_silent(STALL_TIME);
+            if is_over || (is_stalled && tried_at.is_none_or(|at: Instant| at.elapsed() >= STALL_TIME)) {
+                let safety = self.write_back.save().await;
+                if is_over || safety != Safety::InMemory {
+                    return safety;
+                }
+                tried_at = Some(Instant::now());
+            }
+        }
+    }
+
+    fn commit_progress(&self) -> CommitProgress {
+        let decided = self.mount.leases.lock().queue.decided();
+        CommitProgress {
+            put_steps: self.cluster().put_progress().steps(),
+            dirty_bytes: self.dirty_bytes(),
+            decided,
+        }
+    }
+}

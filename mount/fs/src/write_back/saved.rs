@@ -1,0 +1,201 @@
+//! The files of a saved queue. `node/docs/internals/formats.md` describes them.
+//!
+//! [`Contents`] are written at each save, and the small [`Progress`] before each later command. Each is
+//! replaced atomically and flushed. The process that commits the changes holds a lock on the directory.
+//!
+//! These types, and those in them, are stored data: a change needs a new [`FORMAT`], and a reader for the
+//! old one. All functions block.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::ensure;
+use quorumfs_proto::command::Predecessor;
+use quorumfs_proto::conflict::Seen;
+use quorumfs_proto::{Attributes, ClusterId, InodeNumber, SessionId, codec};
+use quorumfs_runtime::atomic_file::{self, PRIVATE};
+use quorumfs_runtime::directories::{create_private_dirs, if_exists};
+use quorumfs_runtime::saved_queues::{CREDENTIAL, MOUNT_POINT, QUEUE, REFUSAL};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::recovery::ParentAndName;
+use super::rejection::IncidentRules;
+use crate::state::flights::Attempt;
+use crate::state::pending::saved::{Remainder, SavedData};
+use crate::state::queue::Entry;
+
+const FORMAT: u8 = 1;
+const PROGRESS: &str = "progress";
+
+/// Where a mount saves its changes, and what tells the next mount that they are its own.
+#[derive(Clone, Debug)]
+pub struct Saving {
+    /// The directory of all saved queues.
+    pub location: PathBuf,
+    /// The mount point.
+    pub mount_point: PathBuf,
+    /// See [`quorumfs_runtime::saved_queues::credential`].
+    pub credential: String,
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The description of the mount's sessions.
+    pub description: String,
+}
+
+/// The uncommitted changes of a mount at the time of a save.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Contents {
+    pub(super) cluster: ClusterId,
+    /// The mounted directory.
+    pub(super) root: InodeNumber,
+    /// The description of the mount's sessions, which has the identity by which it is fenced.
+    pub(super) description: String,
+    /// The number of the entry before the first.
+    pub(super) before: u64,
+    pub(super) entries: Vec<Entry<InodeNumber>>,
+    pub(super) data: BTreeMap<InodeNumber, SavedData>,
+    pub(super) progress: Progress,
+}
+
+impl Contents {
+    /// Returns the entries that are not known to be decided.
+    pub(super) fn undecided(&self) -> &[Entry<InodeNumber>] {
+        let decided = self.progress.decided.saturating_sub(self.before);
+        self.entries.get(decided as usize..).unwrap_or_default()
+    }
+}
+
+/// How much of the [`Contents`] is committed, and what the rest is based on.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Progress {
+    /// A random number that tells the saves of one directory apart.
+    pub(super) save: u64,
+    pub(super) sessions: Vec<Predecessor>,
+    pub(super) attempts: Vec<Attempt>,
+    /// As in [`crate::state::queue::WriteBackQueue`].
+    pub(super) decided: u64,
+    pub(super) sent: u64,
+    pub(super) versions: Vec<(InodeNumber, u64)>,
+    pub(super) incident: IncidentRules,
+    /// The files that have pending data, and those of `writers`.
+    pub(super) files: BTreeMap<InodeNumber, FileState>,
+    /// The write handles and locking handles of the processes that have pending data.
+    pub(super) writers: Vec<Writer>,
+    /// The files whose locks are reclaimed together.
+    pub(super) claims: Vec<Vec<InodeNumber>>,
+    /// The session that has taken these locks, and those that may have reclaimed them since.
+    pub(super) lockers: Vec<SessionId>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct FileState {
+    pub(super) committed: Attributes,
+    pub(super) base: Seen,
+    pub(super) remainder: Option<Remainder>,
+    pub(super) place: Option<ParentAndName>,
+    pub(super) is_removed_here: bool,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Writer {
+    pub(super) inode: InodeNumber,
+    pub(super) process: u32,
+    pub(super) appends: bool,
+    pub(super) is_strict: bool,
+}
+
+/// The locked directory of a saved queue.
+#[derive(Debug)]
+pub(super) struct Directory {
+    pub(super) path: PathBuf,
+    locked: File,
+}
+
+impl Directory {
+    pub(super) fn create(saving: &Saving, name: &str) -> io::Result<Directory> {
+        let path = saving.location.join(name);
+        create_private_dirs(&path)?;
+        let fill = || {
+            let directory = Directory::lock(&path)?;
+            directory.replace(CREDENTIAL, saving.credential.as_bytes())?;
+            directory.replace(MOUNT_POINT, saving.mount_point.as_os_str().as_bytes())?;
+            // Any of them may be new.
+            for parent in saving.location.ancestors() {
+                let _unreadable = File::open(parent).map_or(Ok(()), |parent| parent.sync_all());
+            }
+            Ok(directory)
+        };
+        fill().inspect_err(|_| drop(fs::remove_dir_all(&path)))
+    }
+
+    /// Fails with [`io::ErrorKind::WouldBlock`] while another process has the lock.
+    pub(super) fn lock(path: &Path) -> io::Result<Directory> {
+        let locked = File::open(path)?;
+        locked.try_lock()?;
+        Ok(Directory {
+            path: path.to_owned(),
+            locked,
+        })
+    }
+
+    fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let path = self.path.join(name);
+        atomic_file::save(&path, bytes, PRIVATE).inspect_err(|_| {
+            // The draft would keep a full disk full.
+            let _ = fs::remove_file(path.with_added_extension("new"));
+        })
+    }
+
+    pub(super) fn write(&self, contents: &Contents) -> io::Result<()> {
+        self.replace(QUEUE, &codec::encode_checked_as(FORMAT, contents))
+    }
+
+    pub(super) fn write_progress(&self, progress: &Progress) -> io::Result<()> {
+        self.replace(PROGRESS, &codec::encode_checked_as(FORMAT, progress))
+    }
+
+    /// Returns the contents with their latest progress, or `None` for debris.
+    pub(super) fn read(&self) -> anyhow::Result<Option<Contents>> {
+        let Some(mut contents) = self.read_file::<Contents>(QUEUE)? else {
+            return Ok(None);
+        };
+        // Older progress is safe, because the cluster then refuses to resume the sessions.
+        if let Ok(Some(progress)) = self.read_file::<Progress>(PROGRESS)
+            && progress.save == contents.progress.save
+        {
+            contents.progress = progress;
+        }
+        Ok(Some(contents))
+    }
+
+    fn read_file<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<Option<T>> {
+        let Some(bytes) = if_exists(fs::read(self.path.join(name)))? else {
+            return Ok(None);
+        };
+        let (format, fields) = codec::open_checked::<T>(&bytes)?;
+        ensure!(format == FORMAT, "it has the format {format}; upgrade QuorumFS");
+        Ok(Some(codec::decode_fields(fields)?))
+    }
+
+    /// Records and logs that the changes will never be applied in place, for this `reason`.
+    pub(super) fn refuse(&self, reason: &str) {
+        tracing::error!(
+            directory = %self.path.display(),
+            "uncommitted changes stay on this machine, because {reason}; `quorumfs status` shows how to recover their data"
+        );
+        // Without the file, the cluster refuses the next attempt.
+        let _ = self.replace(REFUSAL, reason.as_bytes());
+    }
+
+    pub(super) fn remove(&self) -> io::Result<()> {
+        if_exists(fs::remove_file(self.path.join(QUEUE)))?;
+        self.locked.sync_all()?;
+        // What remains is debris.
+        let _ = fs::remove_dir_all(&self.path);
+        Ok(())
+    }
+}

@@ -1,0 +1,37 @@
+//! The option `recover`: stores the data of a saved queue among the recovered files, and mounts nothing.
+
+use std::path::Path;
+
+use anyhow::Context as _;
+use quorumfs_client::{Client, ClientOptions};
+use quorumfs_text::printable;
+
+use super::connect::description;
+use crate::contact::Contact;
+use crate::options::MountRequest;
+
+/// Recovers `queue` with the credentials of `request`, and returns a report for the user.
+pub fn recover(request: &MountRequest, contact: Contact, queue: &Path) -> anyhow::Result<String> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let recovered = runtime.block_on(async {
+        let contact = contact.complete(request).await?;
+        let connecting = Client::connect(ClientOptions {
+            addresses: contact.addresses,
+            description: description(&request.directory, contact.identity),
+            tls: contact.tls,
+            token: contact.token,
+            ..ClientOptions::default()
+        });
+        let client = connecting.await?;
+        let paths = quorumfs_fs::recover_saved_queue(queue, client.clone()).await;
+        client.close().await;
+        paths
+    });
+    let paths =
+        recovered.with_context(|| format!("cannot recover {}, which stays as it is", queue.display()))?;
+    let lines = paths.iter().map(|path| printable(path) + "\n");
+    Ok(lines.collect::<String>()
+        + "The saved queue is removed. Its renames, removals and changes of attributes were not applied.\n")
+}
