@@ -95,7 +95,7 @@ pub struct MemberAddress {
 #[derive(Debug, Default, quorumfs_macros::ThreadSafe)]
 pub struct Transport {
     /// Which of the other nodes are too old to work with.
-    pub releases: Arc<Releases>,
+    pub(crate) releases: Arc<Releases>,
     tls: Option<Arc<Certificates>>,
     cluster: Mutex<Option<ClusterId>>,
     places: Mutex<HashMap<NodeId, MemberAddress>>,
@@ -103,18 +103,18 @@ pub struct Transport {
 }
 
 impl Transport {
-    /// Fails unless `node`, which `peer` leads to, runs a supported release.
-    pub async fn require_supported(&self, node: NodeId, mut peer: Peer) -> Result<(), tonic::Status> {
-        let hello = async { Box::pin(peer.hello(quorumfs_wire::HelloRequest::default())).await };
-        self.releases.require_supported(node, hello).await
-    }
-
     /// Creates a transport without connections.
     pub fn new(tls: Option<Arc<Certificates>>) -> Transport {
         Transport {
             tls,
             ..Transport::default()
         }
+    }
+
+    /// Fails unless `node`, which `peer` leads to, runs a supported release.
+    pub async fn require_supported(&self, node: NodeId, mut peer: Peer) -> Result<(), tonic::Status> {
+        let hello = async { Box::pin(peer.hello(quorumfs_wire::HelloRequest::default())).await };
+        self.releases.require_supported(node, hello).await
     }
 
     /// Returns the certificates of this node, if it uses TLS.
