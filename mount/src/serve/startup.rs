@@ -187,7 +187,11 @@ impl Startup<'_> {
         }
         // The root is claimed before the kernel can cache its owner.
         if request.options.claims_root && !request.options.flags.contains(MsFlags::MS_RDONLY) {
-            let claiming = claim_root(&connected.filesystem).err_into();
+            let claiming = async {
+                claim_root(&connected.filesystem).await?;
+                connected.adapter.learn_root().await;
+                Ok(())
+            };
             unless_silent(connected.filesystem.cluster(), request, claiming)
                 .await
                 .context("cannot take ownership of the root directory")?;
