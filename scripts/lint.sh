@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
 # Lints and type-checks every shell, Python and JavaScript file that is not listed in .config/lint-exempt.txt.
 #
-# Files are recognized by their extension or their #! line. The script needs ShellCheck, npm and Python's venv module from the
-# distribution (`scripts/test.sh quick` installs them), and installs pinned versions of the other tools into target/tools.
+# Files are recognized by their extension or their #! line. The script needs Node.js 26, ShellCheck and Python's venv module
+# (`scripts/test.sh quick` installs the last two), and installs pinned versions of the other tools into target/tools.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 [ $# = 0 ] || { sed -n '2,5s/^# \{0,1\}//p' scripts/lint.sh >&2; exit 2; }
+node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)' 2>/dev/null ||
+  { echo "lint.sh: the checks of JavaScript need Node.js 26 or newer; install it from https://nodejs.org" >&2; exit 1; }
 python_tools=(mypy==2.5.0 ruff==0.17.8)
-javascript_tools=(eslint@9.39.1 @eslint/js@9.39.1 globals@16.5.0 typescript@5.9.3)
+javascript_tools=(eslint@10.17.0 @eslint/js@10.0.1 globals@17.16.0 typescript@7.1.2)
 
 # The directory is named after the versions, so changing a version triggers a new installation.
 versions=$(cksum <<<"${python_tools[*]} ${javascript_tools[*]}")
@@ -43,5 +45,9 @@ eslint --config .config/eslint.config.cjs --max-warnings 0 "${javascript[@]}" ||
 for file in "${javascript[@]}"; do
   [ "$(grep -vm1 '^#!' "$file")" = '// @ts-check' ] || { echo "$file: begin the file with '// @ts-check'" >&2; status=1; }
 done
-tsc --allowJs --noEmit --strict --skipLibCheck --target es2022 --module preserve --baseUrl "$NODE_PATH" "${javascript[@]}" || status=1
+# Only a project file can tell tsc where the packages are.
+node -e 'const [modules, ...files] = process.argv.slice(1);
+  console.log(JSON.stringify({ compilerOptions: { paths: { "*": [modules + "/*"] } }, files }))' \
+  "$NODE_PATH" "${javascript[@]/#/$PWD/}" >"$tools/tsconfig.json"
+tsc --project "$tools" --allowJs --noEmit --strict --skipLibCheck --target es2022 --module preserve || status=1
 exit "$status"

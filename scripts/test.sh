@@ -179,7 +179,7 @@ install_deny() {
 
 style() {
   step "cargo fmt" cargo fmt --all --check
-  install_missing shellcheck:shellcheck npm:npm
+  install_missing shellcheck:shellcheck
   install_venv
   step "shell, Python and JavaScript" scripts/lint.sh
   step "import cycles" cargo nextest run --cargo-quiet --workspace --test imports

@@ -21,7 +21,7 @@ const SHAPES = {
   file: SHEET,
 };
 
-/** @type {[keyof SHAPES, RegExp][]} */
+/** @type {[keyof typeof SHAPES, RegExp][]} */
 const EXTENSIONS = [
   ['picture', /\.(avif|bmp|gif|ico|jpe?g|png|svg|webp)$/i],
   ['video', /\.(m4v|mkv|mov|mp4|ogv|webm)$/i],
