@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: 120
     # The tests install Debian packages, and need root for FUSE, loop devices and network namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --volume /dev:/dev
     steps:
       - uses: actions/checkout@v5
@@ -27,6 +27,9 @@ jobs:
           # The upgrade tests build earlier releases from the history.
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - name: Prepare Git and the toolchain
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"

@@ -48,14 +48,15 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, FopenFlags, INodeNo, IoctlFlags, KernelConfig, LockOwner, Owner,
-    PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll,
-    ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask, TimeOrNow, WriteFlags,
+    Errno, FallocateFlags, FileHandle, FileType, FopenFlags, INodeNo, IoctlFlags, KernelConfig, LockOwner,
+    LockType, Mode, Owner, PollEvents, PollNotifier, RenameFlags, ReplyAttr, ReplyCopyFileRange, ReplyCreate,
+    ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek,
+    ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId,
+    SecurityContext, SetAttr, StatxMask, Whence, WriteFlags, XattrFlags,
 };
 use quorumfs_api::load::{ACTIVITY_ATTRIBUTE, SYNC_LISTENER_ATTRIBUTE};
 use quorumfs_proto::command::{AttributeChanges, FileRange, NewKind, Privileges};
@@ -91,7 +92,7 @@ pub use session::KernelSession;
 /// Size of one batch of directory entries. This matches the C library's buffer; older kernels accept only one
 /// page of it.
 const LISTING_BYTES: usize = 32 << 10;
-/// Maximum size of one copy_file_range(2), whose reply has a 32-bit length.
+/// Maximum size of one copy_file_range(2), whose reply has a 32-bit length before Linux 6.18.
 const COPY_BYTES_MAX: u64 = 1 << 30;
 
 /// The flag with which the kernel opens a program for execve(2).
@@ -165,7 +166,6 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         request: &Request,
         inode: INodeNo,
         _handle: Option<FileHandle>,
-        _flags: u32,
         _mask: StatxMask,
         reply: ReplyStatx,
     ) {
@@ -176,29 +176,19 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         &self,
         request: &Request,
         inode: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        wanted: SetAttr,
         handle: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
         kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let call = (Verb::SetAttributes, request, inode, reply);
         let mut changes = AttributeChanges {
-            mode: mode.map(convert::permissions),
-            uid,
-            gid,
-            size,
-            atime: atime.map(convert::set_time),
-            mtime: mtime.map(convert::set_time),
+            mode: wanted.mode.map(|mode| mode.bits()),
+            uid: wanted.uid,
+            gid: wanted.gid,
+            size: wanted.size,
+            atime: wanted.atime.map(convert::set_time),
+            mtime: wanted.mtime.map(convert::set_time),
             privileges: None,
         };
         changes.privileges = convert::privileges_after(&changes, kill_suid_gid);
@@ -208,7 +198,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let owners = self.view.owners;
         let may_clear_setgid = changes.size.is_some() && changes.privileges == Some(Privileges::Drop);
         let thread = request.pid();
-        let truncated = if size.is_some() { handle } else { None };
+        let truncated = if changes.size.is_some() { handle } else { None };
         let expected_size = truncated.and_then(|handle| self.rollbacks.take(handle.0, thread));
         self.serve(
             call,
@@ -266,13 +256,15 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let kind = convert::node_kind(mode, rdev);
+        let kind = convert::node_kind(kind, rdev);
         let new = self.new_file(mode, umask, owner);
         self.make((Verb::Mknod, request, parent, reply), parent, name, kind, new);
     }
@@ -282,9 +274,10 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let kind = Ok(NewKind::Directory);
@@ -299,11 +292,12 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         name: &OsStr,
         target: &Path,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let target = SymlinkTarget::new(name_bytes(target.as_os_str()));
         let kind = target.map(NewKind::Symlink);
-        let new = self.new_file(0o777, 0, owner);
+        let new = self.new_file(Mode::from_bits_retain(0o777), Mode::empty(), owner);
         self.make((Verb::Symlink, request, parent, reply), parent, name, kind, new);
     }
 
@@ -440,11 +434,12 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: fuser::OpenFlags,
         _kill_suid_gid: bool,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let call = (Verb::Create, request, parent, reply);
@@ -453,7 +448,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let place = EntryLocation::In(parent, name.clone());
         let parent = self.cluster_inode(parent);
         let caller = request.pid();
-        let flags = self.effective_flags(request, flags);
+        let flags = self.effective_flags(request, flags.0);
         let view = self.view.clone();
         let maps_direct = self.capabilities.maps_direct_handles;
         self.serve_yielding(
@@ -476,17 +471,18 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         &self,
         request: &Request,
         parent: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: fuser::OpenFlags,
         _kill_suid_gid: bool,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let call = (Verb::Create, request, parent, reply);
         let new = self.new_file(mode, umask, owner);
         let parent = self.cluster_inode(parent);
-        let flags = self.effective_flags(request, flags);
+        let flags = self.effective_flags(request, flags.0);
         let view = self.view.clone();
         let maps_direct = self.capabilities.maps_direct_handles;
         self.serve_yielding(
@@ -640,11 +636,10 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         owner: LockOwner,
         first: u64,
         last: u64,
-        kind: i32,
-        process: u32,
+        kind: LockType,
         reply: ReplyLock,
     ) {
-        let lock = LockArguments::new(handle, Some(owner), (first, last), kind, process);
+        let lock = LockArguments::new(handle, Some(owner), (first, last), kind, 0);
         self.get_lock(request, inode, lock, reply);
     }
 
@@ -656,7 +651,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         owner: LockOwner,
         first: u64,
         last: u64,
-        kind: i32,
+        kind: LockType,
         process: u32,
         waits: bool,
         reply: ReplyEmpty,
@@ -671,7 +666,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         inode: INodeNo,
         handle: FileHandle,
         _owner: LockOwner,
-        kind: i32,
+        kind: LockType,
         process: u32,
         waits: bool,
         reply: ReplyEmpty,
@@ -832,8 +827,9 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         inode: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
+        _kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
         let call = (Verb::SetXattr, request, inode, reply);
@@ -859,7 +855,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
             move |fs| async move {
                 let inode = inode?;
                 let name = name?;
-                let mode = convert::xattr_mode(flags)?;
+                let mode = convert::xattr_mode(flags.bits())?;
                 fs.require_unfenced(inode, || caller.process())?;
                 fs.set_xattr(inode, name.as_bytes(), value, mode).await?;
                 if AclKind::of(&name) == Some(AclKind::Access) && !caller.is_root() {
@@ -989,24 +985,20 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         request: &Request,
         inode: INodeNo,
         handle: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
         self.serve(
             (Verb::Seek, request, inode, reply),
             move |fs| async move {
                 let sought = match whence {
-                    libc::SEEK_DATA => Sought::Data,
-                    libc::SEEK_HOLE => Sought::Hole,
-                    // The kernel handles the other modes itself.
-                    _ => return Err(FsError::InvalidArgument),
+                    Whence::Data => Sought::Data,
+                    Whence::Hole => Sought::Hole,
                 };
-                let from = u64::try_from(offset).map_err(|_| FsError::BeyondEnd)?;
-                fs.seek(handle.0, from, sought).await
+                fs.seek(handle.0, offset, sought).await
             },
-            // A file has at most i64::MAX bytes.
-            |reply, found: u64| reply.offset(i64::try_from(found).unwrap_or(i64::MAX)),
+            ReplyLseek::offset,
         );
     }
 
@@ -1017,7 +1009,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         handle: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let caller = self.caller(request);
@@ -1025,7 +1017,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         self.serve(
             (Verb::Allocate, request, inode, reply),
             move |fs| async move {
-                let how = convert::allocation(mode)?;
+                let how = convert::allocation(mode.bits())?;
                 fs.allocate(handle.0, FileRange { offset, length }, how, privileges)
                     .await?;
                 fs.written_by(handle.0, |gid| caller.keeps_setgid(gid)).await
@@ -1045,7 +1037,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         offset_out: u64,
         length: u64,
         _flags: fuser::CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         let caller = self.caller(request);
         let privileges = privileges_of(caller);
@@ -1062,7 +1054,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                     .await?;
                 Ok(copied)
             },
-            |reply, copied: u64| reply.written(u32::try_from(copied).unwrap_or(u32::MAX)),
+            ReplyCopyFileRange::copied,
         );
     }
 
@@ -1087,9 +1079,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         _request: &Request,
         _inode: INodeNo,
         _handle: FileHandle,
-        _notifier: PollNotifier,
         _events: PollEvents,
-        _flags: PollFlags,
+        _notifier: Option<PollNotifier>,
         reply: ReplyPoll,
     ) {
         reply.error(Errno::ENOSYS);
@@ -1160,10 +1151,10 @@ impl<C: Cluster> FuseAdapter<C> {
         flags
     }
 
-    fn new_file(&self, mode: u32, umask: u32, owner: Owner) -> NewFile {
+    fn new_file(&self, mode: Mode, umask: Mode, owner: Owner) -> NewFile {
         NewFile {
-            mode: convert::permissions(mode),
-            umask: convert::permissions(umask),
+            mode: mode.bits(),
+            umask: umask.bits(),
             uid: self.view.owners.users.stored(owner.uid),
             gid: self.view.owners.groups.stored(owner.gid),
         }

@@ -54,35 +54,12 @@ pub fn encode<T: Serialize>(value: &T) -> Bytes {
 pub fn encode_into<T: Serialize>(value: &T, out: &mut Vec<u8>) {
     out.push(VERSION);
     // Writing to a Vec cannot fail, and no domain type has a sequence of unknown length.
-    postcard::serialize_with_flavor(value, Buffer(out)).expect("encoding to memory");
-}
-
-/// An output buffer for postcard. Postcard's own writers reallocate or copy byte by byte, which matters
-/// because every node encodes several rows per command.
-struct Buffer<'a>(&'a mut Vec<u8>);
-
-impl postcard::ser_flavors::Flavor for Buffer<'_> {
-    type Output = ();
-
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.push(byte);
-        Ok(())
-    }
-
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        self.0.extend_from_slice(bytes);
-        Ok(())
-    }
-
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
-    }
+    *out = postcard::serialize_with_flavor(value, std::mem::take(out)).expect("encoding to memory");
 }
 
 /// Returns the number of bytes of `value` in [`encode`]d form, without the version byte.
 pub fn encoded_bytes<T: Serialize>(value: &T) -> usize {
-    let size = postcard::ser_flavors::Size::default();
-    postcard::serialize_with_flavor(value, size).expect("counting bytes cannot fail")
+    postcard::serialized_size(value).expect("counting bytes cannot fail")
 }
 
 /// Decodes bytes created by [`encode`].
@@ -98,7 +75,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
 /// # Errors
 /// [`DecodeError`] if the version is not known or that field is malformed.
 pub fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
-    postcard::from_bytes(fields_of::<T>(bytes)?).map_err(|error| malformed::<T>(&error.to_string()))
+    postcard::from_bytes(fields_of::<T>(bytes)?).map_err(malformed_by::<T>)
 }
 
 fn fields_of<T>(bytes: &[u8]) -> Result<&[u8], DecodeError> {
@@ -114,11 +91,12 @@ fn fields_of<T>(bytes: &[u8]) -> Result<&[u8], DecodeError> {
 /// # Errors
 /// [`DecodeError::Malformed`] if the bytes are not a valid `T`, or bytes are left over.
 pub fn decode_fields<T: DeserializeOwned>(fields: &[u8]) -> Result<T, DecodeError> {
-    match postcard::take_from_bytes::<T>(fields) {
-        Ok((value, [])) => Ok(value),
-        Ok(_) => Err(malformed::<T>("trailing bytes")),
-        Err(error) => Err(malformed::<T>(&error.to_string())),
-    }
+    postcard::from_bytes_exact(fields).map_err(malformed_by::<T>)
+}
+
+fn malformed_by<T>(error: impl std::error::Error) -> DecodeError {
+    // Truncated input is named only by the source of postcard's error.
+    malformed::<T>(&error.source().unwrap_or(&error).to_string())
 }
 
 fn malformed<T>(reason: &str) -> DecodeError {

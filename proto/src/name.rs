@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn decoding_checks_like_the_constructor() {
-        let slash = postcard::to_stdvec(&Bytes::from_static(b"a/b")).unwrap();
+        let slash = postcard::to_vec(&Bytes::from_static(b"a/b")).unwrap();
         assert!(postcard::from_bytes::<Name>(&slash).is_err());
     }
 }

@@ -69,3 +69,7 @@ pub use random::Random;
 pub use sandbox::Sandbox;
 pub use shell::shell;
 pub use stopwatch::Stopwatch;
+
+// Only the tests use these. They are regular dependencies so that `cargo build --workspace` selects the same
+// features as the test build, which avoids compiling openraft and the daemons twice.
+use {proptest as _, quorumfs_csi as _};

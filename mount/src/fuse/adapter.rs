@@ -57,6 +57,7 @@ macro_rules! refuse {
 
 refuse!(
     ReplyAttr,
+    ReplyCopyFileRange,
     ReplyCreate,
     ReplyData,
     ReplyDirectory,

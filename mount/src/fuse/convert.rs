@@ -1,7 +1,5 @@
 //! Pure conversions between the kernel's types and those of the filesystem.
 
-use std::time::UNIX_EPOCH;
-
 use bytes::Bytes;
 use fuser::{FileAttr, FileType, INodeNo, RenameFlags, TimeOrNow, WriteFlags};
 use quorumfs_proto::command::{AttributeChanges, NewKind, Privileges, RenameMode, SetTime, XattrMode};
@@ -32,27 +30,6 @@ pub fn file_attr(attributes: &Attributes, inode: INodeNo) -> FileAttr {
         uid: attributes.uid,
         gid: attributes.gid,
         rdev: attributes.rdev,
-        blksize: PREFERRED_IO_BYTES,
-        flags: 0,
-    }
-}
-
-/// Returns placeholder attributes for an inode whose type alone is known.
-pub fn bare_attr(inode: INodeNo, kind: FileKind) -> FileAttr {
-    FileAttr {
-        ino: inode,
-        size: 0,
-        blocks: 0,
-        atime: UNIX_EPOCH,
-        mtime: UNIX_EPOCH,
-        ctime: UNIX_EPOCH,
-        crtime: UNIX_EPOCH,
-        kind: file_type(kind),
-        perm: 0,
-        nlink: 1,
-        uid: 0,
-        gid: 0,
-        rdev: 0,
         blksize: PREFERRED_IO_BYTES,
         flags: 0,
     }
@@ -91,21 +68,16 @@ pub fn file_type(kind: FileKind) -> FileType {
 /// # Errors
 /// [`FsError::InvalidArgument`] for kinds that mknod does not create, [`FsError::NotPermitted`] for a
 /// directory, as POSIX requires.
-pub fn node_kind(mode: u32, rdev: u32) -> Result<NewKind, FsError> {
-    match mode & libc::S_IFMT {
-        0 | libc::S_IFREG => Ok(NewKind::File),
-        libc::S_IFIFO => Ok(NewKind::Fifo),
-        libc::S_IFSOCK => Ok(NewKind::Socket),
-        libc::S_IFCHR => Ok(NewKind::CharacterDevice(rdev)),
-        libc::S_IFBLK => Ok(NewKind::BlockDevice(rdev)),
-        libc::S_IFDIR => Err(FsError::NotPermitted),
-        _ => Err(FsError::InvalidArgument),
+pub fn node_kind(kind: FileType, rdev: u32) -> Result<NewKind, FsError> {
+    match kind {
+        FileType::RegularFile => Ok(NewKind::File),
+        FileType::NamedPipe => Ok(NewKind::Fifo),
+        FileType::Socket => Ok(NewKind::Socket),
+        FileType::CharDevice => Ok(NewKind::CharacterDevice(rdev)),
+        FileType::BlockDevice => Ok(NewKind::BlockDevice(rdev)),
+        FileType::Directory => Err(FsError::NotPermitted),
+        FileType::Symlink => Err(FsError::InvalidArgument),
     }
-}
-
-/// Returns the low twelve bits of a mode or a umask.
-pub fn permissions(mode: u32) -> u16 {
-    (mode & 0o7777) as u16
 }
 
 pub fn set_time(time: TimeOrNow) -> SetTime {
@@ -249,7 +221,7 @@ mod tests {
             ..AttributeChanges::default()
         };
         let chmod = AttributeChanges {
-            mode: Some(permissions(0o104755)),
+            mode: Some(0o4755),
             ..AttributeChanges::default()
         };
         assert_eq!(
@@ -261,7 +233,6 @@ mod tests {
         assert_eq!(changed(&truncate, true), Some(Privileges::Drop));
         assert_eq!(changed(&chown, false), Some(Privileges::Drop));
         assert_eq!(changed(&chmod, false), None);
-        assert_eq!(chmod.mode, Some(0o4755), "the kind is not part of the mode");
     }
 
     #[test]
@@ -289,12 +260,14 @@ mod tests {
     }
 
     #[test]
-    fn node_kinds_are_distinguished_by_the_type_bits() {
-        assert_eq!(node_kind(libc::S_IFREG | 0o644, 0), Ok(NewKind::File));
-        assert_eq!(node_kind(0o644, 0), Ok(NewKind::File));
-        assert_eq!(node_kind(libc::S_IFBLK, 0x801), Ok(NewKind::BlockDevice(0x801)));
-        assert_eq!(node_kind(libc::S_IFDIR, 0), Err(FsError::NotPermitted));
-        assert_eq!(node_kind(libc::S_IFLNK, 0), Err(FsError::InvalidArgument));
+    fn mknod_creates_neither_directories_nor_symlinks() {
+        assert_eq!(node_kind(FileType::RegularFile, 0), Ok(NewKind::File));
+        assert_eq!(
+            node_kind(FileType::BlockDevice, 0x801),
+            Ok(NewKind::BlockDevice(0x801))
+        );
+        assert_eq!(node_kind(FileType::Directory, 0), Err(FsError::NotPermitted));
+        assert_eq!(node_kind(FileType::Symlink, 0), Err(FsError::InvalidArgument));
     }
 
     #[test]

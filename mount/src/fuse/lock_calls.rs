@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use fuser::{FileHandle, INodeNo, LockOwner as KernelOwner, ReplyEmpty, ReplyLock, Request};
+use fuser::{FileHandle, INodeNo, LockOwner as KernelOwner, LockType, ReplyEmpty, ReplyLock, Request};
 use quorumfs_fs::{Cluster, WantedLock};
 use quorumfs_proto::FsError;
 use quorumfs_proto::lock::{Lock, LockMode, LockOwner, LockRange};
@@ -24,8 +24,7 @@ pub(super) struct LockArguments {
     owner: Option<KernelOwner>,
     /// The first and the last byte.
     range: (u64, u64),
-    /// `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
-    kind: i32,
+    kind: LockType,
     process: u32,
 }
 
@@ -34,7 +33,7 @@ impl LockArguments {
         handle: FileHandle,
         owner: Option<KernelOwner>,
         range: (u64, u64),
-        kind: i32,
+        kind: LockType,
         process: u32,
     ) -> Self {
         LockArguments {
@@ -54,10 +53,9 @@ impl LockArguments {
     /// Returns the requested lock, or `None` for an unlock.
     fn wanted(&self, owner: LockOwner) -> Result<Option<WantedLock>, FsError> {
         let mode = match self.kind {
-            libc::F_RDLCK => LockMode::Shared,
-            libc::F_WRLCK => LockMode::Exclusive,
-            libc::F_UNLCK => return Ok(None),
-            _ => return Err(FsError::InvalidArgument),
+            LockType::Read => LockMode::Shared,
+            LockType::Write => LockMode::Exclusive,
+            LockType::Unlock => return Ok(None),
         };
         Ok(Some(WantedLock {
             owner,
@@ -116,8 +114,8 @@ impl<C: Cluster> FuseAdapter<C> {
             move |reply, found: Option<Lock>| match found {
                 Some(found) => {
                     let kind = match found.mode {
-                        LockMode::Shared => libc::F_RDLCK,
-                        LockMode::Exclusive => libc::F_WRLCK,
+                        LockMode::Shared => LockType::Read,
+                        LockMode::Exclusive => LockType::Write,
                     };
                     // A process id from another mount has no meaning here.
                     let process = if found.session == session {
@@ -128,7 +126,7 @@ impl<C: Cluster> FuseAdapter<C> {
                     let (first, last) = (found.range.first(), found.range.last().min(FILE_END));
                     reply.locked(first, last, kind, process);
                 }
-                None => reply.locked(asked.0, asked.1, libc::F_UNLCK, 0),
+                None => reply.locked(asked.0, asked.1, LockType::Unlock, 0),
             },
         );
     }

@@ -3,8 +3,8 @@
 //! Page notifications wait for the page locks, and therefore for reads in progress. A thread that serves
 //! requests must never send them.
 //!
-//! Three messages bypass fuser's [`Notifier`]: it lacks FUSE_NOTIFY_PRUNE, it hides the ENOENT that
-//! [`Notifications::may_know`] needs, and it cannot send a FUSE_NOTIFY_STORE without data.
+//! Two messages bypass fuser's [`Notifier`]: it hides the ENOENT that [`Notifications::may_know`] needs, and
+//! it cannot send a FUSE_NOTIFY_STORE without data.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -22,10 +22,9 @@ use super::inode_map::InodeMap;
 use super::readers;
 use quorumfs_fs::{PageCache, Reader};
 
-/// Notification codes from linux/fuse.h. Pruning needs Linux 6.18.
+/// Notification codes from linux/fuse.h.
 const NOTIFY_INVAL_INODE: u32 = 2;
 const NOTIFY_STORE: u32 = 4;
-const NOTIFY_PRUNE: u32 = 9;
 /// Size of `fuse_out_header`.
 const HEADER_BYTES: usize = 16;
 /// The offset that invalidates attributes but no pages.
@@ -45,7 +44,8 @@ impl Notifications {
     /// which fails with ENOENT for an unknown inode. Blocks while the kernel is evicting the inode.
     pub(super) fn may_know(&self, inode: INodeNo) -> bool {
         let body = [inode.0 as i64, ATTRIBUTES_ONLY, TO_THE_END].map(i64::to_ne_bytes);
-        let sent = self.send(NOTIFY_INVAL_INODE, body.as_flattened());
+        let body = body.as_flattened();
+        let sent = (&self.device).write(&[&header(NOTIFY_INVAL_INODE, body.len()), body].concat());
         !sent.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
@@ -75,17 +75,10 @@ impl Notifications {
         }
     }
 
-    /// Makes the kernel drop the unused names of `inode` that have no cached children. Returns false if the
-    /// kernel is too old.
+    /// Makes the kernel drop the unused names of `inode` that have no cached children. Returns false before
+    /// Linux 6.18.
     pub(super) fn prune(&self, inode: INodeNo) -> bool {
-        // `fuse_notify_prune_out` has the number of inodes, padding and a spare field.
-        let mut body = [1u32, 0, 0, 0].map(u32::to_ne_bytes).concat();
-        body.extend(inode.0.to_ne_bytes());
-        self.send(NOTIFY_PRUNE, &body).is_ok()
-    }
-
-    fn send(&self, code: u32, body: &[u8]) -> io::Result<usize> {
-        (&self.device).write(&[&header(code, body.len()), body].concat())
+        self.notifier.prune(&[inode]).is_ok()
     }
 
     fn drop_pages(&self, inode: InodeNumber, from: u64, length: i64) {

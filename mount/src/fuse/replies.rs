@@ -190,24 +190,21 @@ pub fn reply_entries(
         let replying = view.caches.begin_reply();
         for (item, offset) in items.iter().zip(convert::resume_offsets(start, &items)) {
             let name = OsStr::from_bytes(&item.name);
-            let (attr, keep) = match &item.attributes {
+            let is_full = match &item.attributes {
                 Some(attributes) => {
                     let place = EntryLocation::of(directory, &item.name);
                     let (attr, keep_attributes, keep_name) = view.entry(&replying, attributes, place);
                     // The shorter cache time applies to both.
                     let keep = keep_attributes.min(keep_name);
-                    (attr, if item.is_newest { keep } else { Duration::ZERO })
+                    let keep = if item.is_newest { keep } else { Duration::ZERO };
+                    reply.add(offset, name, &keep, &attr, GENERATION)
                 }
                 None => {
-                    let mut attr = convert::bare_attr(view.inodes.to_kernel(item.inode), item.kind);
-                    // The kernel lists an entry with an impossible size but does not cache it. The protocol's
-                    // own marker, node id 0, cannot be used: fuser would also send it as the inode number,
-                    // and the C library skips such entries.
-                    attr.size = u64::MAX;
-                    (attr, Duration::ZERO)
+                    let inode = view.inodes.to_kernel(item.inode);
+                    reply.add_without_attr(inode, offset, convert::file_type(item.kind), name)
                 }
             };
-            if reply.add(attr.ino, offset, name, &keep, &attr, GENERATION) {
+            if is_full {
                 break;
             }
         }

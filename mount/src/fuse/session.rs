@@ -103,9 +103,6 @@ fn check_unmounted(mut device: File) -> io::Result<()> {
 /// half empty.
 const BACKGROUND_REQUESTS_MAX: u16 = 128;
 
-/// A capability of FUSE 7.47, which fuser does not name yet.
-const FUSE_HAS_SYNCFS: InitFlags = InitFlags::from_bits_retain(1 << 44);
-
 /// Selects the capabilities and request limits of the connection.
 pub(super) fn negotiate(config: &mut KernelConfig, access: Access) -> io::Result<Capabilities> {
     // FUSE_ATOMIC_O_TRUNC is left out, so that the kernel truncates only after checking that the file is not
@@ -120,7 +117,6 @@ pub(super) fn negotiate(config: &mut KernelConfig, access: Access) -> io::Result
         | InitFlags::FUSE_FLOCK_LOCKS
         | InitFlags::FUSE_POSIX_ACL
         | InitFlags::FUSE_ABORT_ERROR
-        | InitFlags::FUSE_ASYNC_DIO
         | InitFlags::FUSE_DONT_MASK // A default ACL overrides the umask.
         | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP; // Handles with O_APPEND or O_DIRECT may be mapped.
     // An old kernel lacks some capabilities, which makes the mount slower but not incorrect.
@@ -141,10 +137,6 @@ pub(super) fn negotiate(config: &mut KernelConfig, access: Access) -> io::Result
     Ok(Capabilities {
         maps_direct_handles: !missing
             .is_some_and(|missing| missing.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP)),
-        // The kernel honours the request only if root has opened the device. fuser accepts any flag that it
-        // does not know.
-        has_syncfs: nix::unistd::geteuid().is_root()
-            && config.capabilities().contains(FUSE_HAS_SYNCFS)
-            && config.add_capabilities(FUSE_HAS_SYNCFS).is_ok(),
+        has_syncfs: config.add_capabilities(InitFlags::FUSE_HAS_SYNCFS).is_ok(),
     })
 }

@@ -155,11 +155,8 @@ fn acl_with_mode(acl: &[u8], mode: u32) -> Vec<u8> {
     const OTHERS: u8 = 0x20;
     let mut acl = acl.to_vec();
     // An entry has a tag and permissions of two little-endian bytes each, and an ID.
-    for entry in acl
-        .get_mut(HEADER_BYTES..)
-        .unwrap_or_default()
-        .chunks_exact_mut(8)
-    {
+    let entries = acl.get_mut(HEADER_BYTES..).unwrap_or_default();
+    for entry in entries.as_chunks_mut::<8>().0 {
         let shift = match entry[0] {
             OWNER => 6,
             MASK => 3,

@@ -128,8 +128,8 @@ impl Sum {
         }
     }
 
-    fn from_bytes(bytes: &[u8]) -> Sum {
-        let word = u64::from_le_bytes(bytes.try_into().expect("8 bytes"));
+    fn from_bytes(bytes: &[u8; SUM_BYTES as usize]) -> Sum {
+        let word = u64::from_le_bytes(*bytes);
         Sum {
             header: word as u32,
             crc: (word >> 32) as u32,
@@ -194,11 +194,8 @@ impl BlockFile {
         let mut sums = vec![0; (run.count * SUM_BYTES) as usize];
         self.file.read_exact_at(&mut sums, run.sums_at)?;
         let newest = self.header_number.load(Ordering::Acquire) + 1;
-        let blocks = out.chunks_exact(BLOCK_BYTES as usize);
-        for ((block, bytes), sum) in (run.block..)
-            .zip(blocks)
-            .zip(sums.chunks_exact(SUM_BYTES as usize))
-        {
+        let (blocks, _) = out.as_chunks::<{ BLOCK_BYTES as usize }>();
+        for ((block, bytes), sum) in (run.block..).zip(blocks).zip(sums.as_chunks().0) {
             let sum = Sum::from_bytes(sum);
             if sum.header == 0 {
                 return Err(corrupt(&format!("block {block} was never written")));
@@ -292,7 +289,7 @@ impl redb::StorageBackend for BlockFile {
         for run in layout::runs(blocks_of(offset, data.len())?) {
             let (now, later) = rest.split_at((run.count * BLOCK_BYTES) as usize);
             let mut sums = Vec::with_capacity((run.count * SUM_BYTES) as usize);
-            for (block, bytes) in (run.block..).zip(now.chunks_exact(BLOCK_BYTES as usize)) {
+            for (block, bytes) in (run.block..).zip(now.as_chunks::<{ BLOCK_BYTES as usize }>().0) {
                 Sum::of(block, header, bytes).put(&mut sums);
             }
             waiting_for_quota(|| self.file.write_all_at(now, run.data_at))?;

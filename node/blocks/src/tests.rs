@@ -176,7 +176,7 @@ impl StorageBackend for Crashing {
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), redb::BackendError> {
         let left = self
             .writes_left
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         if left.is_err() {
             return Err(io::Error::other("crashed").into());
         }

@@ -85,7 +85,7 @@ impl Position {
         let first = |current| (current == u64::MAX).then_some(previous);
         let _ = self
             .acknowledged
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, first);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, first);
         if has_entries {
             self.has_entries.store(true, Ordering::Relaxed);
         }
@@ -96,7 +96,7 @@ impl Position {
         let further = |current| (current == u64::MAX || current < index).then_some(index);
         let _ = self
             .acknowledged
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, further);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, further);
     }
 
     /// Resolves when the cutoff exceeds the follower's last acknowledged index. A stream that has carried no

@@ -202,11 +202,8 @@ impl RecordHeader {
         if record_crc(head) != u32_at(head, CRC_AT) {
             return None;
         }
-        let crcs = head[RECORD_HEADER_BYTES..]
-            .chunks_exact(4)
-            .map(|crc| u32_at(crc, 0))
-            .collect();
-        Some((header, crcs))
+        let (crcs, _) = head[RECORD_HEADER_BYTES..].as_chunks::<4>();
+        Some((header, crcs.iter().map(|crc| u32_at(crc, 0)).collect()))
     }
 }
 
@@ -374,8 +371,9 @@ impl Footer {
         if crc32c::crc32c(entries) != u32_at(trailer, 28) {
             return None;
         }
+        let (entries, _) = entries.as_chunks::<ENTRY_BYTES>();
         let entries = entries
-            .chunks_exact(ENTRY_BYTES)
+            .iter()
             .map(|entry| Entry {
                 id: ChunkId {
                     session: SessionId(u64_at(entry, 0)),

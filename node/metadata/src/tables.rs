@@ -122,7 +122,7 @@ pub(super) trait Rows {
     type Value: Record;
 
     fn key(key: &Self::Key) -> RowKey {
-        let mut bytes = KeyBytes::from_slice(Self::PREFIX);
+        let mut bytes = KeyBytes::from(Self::PREFIX);
         key.write(&mut bytes);
         Arc::from(&bytes[..])
     }

@@ -140,12 +140,12 @@ pub struct LeaseTable {
     /// Recalls are numbered across sessions and terms, so that a late response never counts for another
     /// recall.
     next_recall: u64,
-    grants: Map<InodeNumber, SmallVec<[Grant; 1]>>,
+    grants: Map<InodeNumber, SmallVec<Grant, 1>>,
     /// Number of grants, void ones included.
     grants_count: usize,
     /// When void grants were last removed.
     swept_at: Time,
-    pending: Map<InodeNumber, SmallVec<[Pending; 1]>>,
+    pending: Map<InodeNumber, SmallVec<Pending, 1>>,
     contention: Contention,
     writes: Writes,
     reserves: Reserves,
@@ -544,7 +544,7 @@ impl LeaseTable {
             );
             (pending.session != session && pending.index <= as_of).then_some(pending.session)
         };
-        let sessions: SmallVec<[SessionId; 4]> = match shown {
+        let sessions: SmallVec<SessionId, 4> = match shown {
             ShownInodes::Any => self.pending.values().flatten().filter_map(awaited).collect(),
             ShownInodes::These(inodes) => inodes
                 .iter()
@@ -645,7 +645,7 @@ fn is_valid(sessions: &Map<SessionId, Session>, grant: &Grant, now: Time) -> boo
 /// Removes the items of `inode` that have ended, and its entry with the last of them. Returns how many were
 /// removed.
 fn remove_ended<T>(
-    map: &mut Map<InodeNumber, SmallVec<[T; 1]>>,
+    map: &mut Map<InodeNumber, SmallVec<T, 1>>,
     inode: InodeNumber,
     has_ended: impl Fn(&T) -> bool,
 ) -> usize {

@@ -310,8 +310,8 @@ impl Judge {
 
     fn create_cluster(&mut self) {
         boot(&self.thief, &programs(), "thief");
-        for at in 0..self.hosts.len() {
-            boot(&self.hosts[at].machine, &programs(), self.hosts[at].host());
+        for host in &self.hosts {
+            boot(&host.machine, &programs(), host.host());
         }
         for (at, label) in self.nodes.clone().into_iter().enumerate() {
             self.note(at, &format!("becomes the node {label}"));

@@ -47,7 +47,7 @@ impl HistoryKey {
 impl Key for HistoryKey {
     fn write(&self, out: &mut KeyBytes) {
         out.push(self.table.number());
-        out.extend_from_slice(&self.row);
+        out.extend_from_slice_copy(&self.row);
         out.push(0);
         self.until.write(out);
     }

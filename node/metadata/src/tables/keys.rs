@@ -8,7 +8,7 @@ use quorumfs_proto::{ChunkId, InodeNumber, Lane, MachineId, MountId, Name, Sessi
 use crate::tokens::TokenId;
 
 /// A key that is being encoded. Only a long path needs an allocation.
-pub(crate) type KeyBytes = smallvec::SmallVec<[u8; 512]>;
+pub(crate) type KeyBytes = smallvec::SmallVec<u8, 512>;
 
 /// A key, or a part of one.
 pub(crate) trait Key {
@@ -32,7 +32,7 @@ macro_rules! integer_keys {
     ($($integer:ty),+) => {$(
         impl Key for $integer {
             fn write(&self, out: &mut KeyBytes) {
-                out.extend_from_slice(&self.to_be_bytes());
+                out.extend_from_slice_copy(&self.to_be_bytes());
             }
 
             fn read(rest: &mut &[u8]) -> Option<Self> {
@@ -96,13 +96,13 @@ impl<A: Key, B: Key> Key for (A, B) {
 /// A key that is encoded already, as the bound of a range.
 impl Key for [u8] {
     fn write(&self, out: &mut KeyBytes) {
-        out.extend_from_slice(self);
+        out.extend_from_slice_copy(self);
     }
 }
 
 impl Key for Vec<u8> {
     fn write(&self, out: &mut KeyBytes) {
-        out.extend_from_slice(self);
+        out.extend_from_slice_copy(self);
     }
 
     fn read(rest: &mut &[u8]) -> Option<Self> {
@@ -112,7 +112,7 @@ impl Key for Vec<u8> {
 
 impl Key for Name {
     fn write(&self, out: &mut KeyBytes) {
-        out.extend_from_slice(self.as_bytes());
+        out.extend_from_slice_copy(self.as_bytes());
     }
 
     fn read(rest: &mut &[u8]) -> Option<Self> {
@@ -122,7 +122,7 @@ impl Key for Name {
 
 impl Key for XattrName {
     fn write(&self, out: &mut KeyBytes) {
-        out.extend_from_slice(self.as_bytes());
+        out.extend_from_slice_copy(self.as_bytes());
     }
 
     fn read(rest: &mut &[u8]) -> Option<Self> {

@@ -564,8 +564,8 @@ impl Model {
             if inode.bytes.len() < to {
                 inode.bytes.resize(to, None);
             }
-            for at in from..to {
-                inode.bytes[at] = Some((extent.chunk, extent.chunk_offset + (at - from) as u32));
+            for (byte, offset) in inode.bytes[from..to].iter_mut().zip(extent.chunk_offset..) {
+                *byte = Some((extent.chunk, offset));
             }
         }
         if !extents.is_empty() {

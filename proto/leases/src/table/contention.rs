@@ -36,7 +36,7 @@ pub(super) struct Conflicts {
     partner: Option<SessionId>,
     crowded_until: Time,
     /// The sessions that have caused the recent conflicts.
-    writers: SmallVec<[SessionId; 2]>,
+    writers: SmallVec<SessionId, 2>,
 }
 
 #[derive(Clone, Debug, Default)]

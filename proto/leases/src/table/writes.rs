@@ -53,7 +53,7 @@ pub(super) struct Writes {
     /// Records up to this index may have been removed from the log's state, so they justify no new lease.
     trimmed_through: u64,
     /// For each inode, the session of every call in progress that needs it.
-    needed: Map<InodeNumber, SmallVec<[SessionId; 1]>>,
+    needed: Map<InodeNumber, SmallVec<SessionId, 1>>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -104,7 +104,7 @@ impl Writes {
 
     pub(super) fn is_needed_by_others(&self, inode: InodeNumber, session: SessionId) -> bool {
         let needs = |inode| self.needed.get(&inode);
-        let others = |sessions: &SmallVec<[SessionId; 1]>| sessions.iter().any(|other| *other != session);
+        let others = |sessions: &SmallVec<SessionId, 1>| sessions.iter().any(|other| *other != session);
         [inode, ANY_DIRECTORY].into_iter().filter_map(needs).any(others)
     }
 }

@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio_stream::StreamExt as _;
-
 use super::*;
 use crate::messages::GetChunkRequest;
 

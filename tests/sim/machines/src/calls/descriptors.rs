@@ -1,6 +1,6 @@
 //! Calls that apply to every kind of descriptor: read, write, close and poll.
 
-use std::ffi::{c_int, c_uint};
+use std::ffi::{c_int, c_uint, c_void};
 use std::slice::{from_raw_parts, from_raw_parts_mut};
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use crate::scheduler::Call;
 use crate::world::{Object, Reply};
 
 replace! {
-    fn read(from: c_int, buffer: *mut u8, length: usize) -> isize where is_simulated(from) => |call| {
-        let buffer = from_raw_parts_mut(buffer, length);
+    fn read(from: c_int, buffer: *mut c_void, length: usize) -> isize where is_simulated(from) => |call| {
+        let buffer = from_raw_parts_mut(buffer.cast(), length);
         match call.object(from)? {
             Object::Socket(_) => call.receive(from, buffer),
             _ => files::read_on(call, from, buffer),
         }
     };
-    fn write(to: c_int, bytes: *const u8, length: usize) -> isize where is_simulated(to) =>
-        |call| write_any(call, to, from_raw_parts(bytes, length).to_vec());
+    fn write(to: c_int, bytes: *const c_void, length: usize) -> isize where is_simulated(to) =>
+        |call| write_any(call, to, from_raw_parts(bytes.cast(), length).to_vec());
     fn writev(to: c_int, parts: *const iovec, count: c_int) -> isize where is_simulated(to) =>
         |call| write_any(call, to, gathered(parts, count));
     fn close(descriptor: c_int) -> c_int where is_simulated(descriptor) => |call| call.close(descriptor);
