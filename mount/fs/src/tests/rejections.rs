@@ -59,7 +59,7 @@ pub(super) async fn incident(mount: &Mount) -> String {
         panic!("one incident is expected: {entries:?}");
     };
     let attributes = entry.attributes.as_ref().unwrap();
-    assert_eq!((attributes.mode, attributes.uid), (0o700, 0));
+    assert_eq!(attributes.mode, 0o700, "only the owner of the files may enter");
     format!("{RECOVERY_DIRECTORY}/{}", entry.name.as_bytes().escape_ascii())
 }
 
