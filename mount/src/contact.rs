@@ -106,8 +106,8 @@ impl Contact {
     }
 }
 
-/// Resolves the local `path`. Returns `None` if it leads into a QuorumFS mount or below `mount_point`, because
-/// any access to it could then wait for the cluster.
+/// Resolves the local `path`. Returns `None` if it leads into a QuorumFS mount or below `mount_point`,
+/// because any access to it could then wait for the cluster.
 pub(crate) fn outside_mounts(path: &Path, mount_point: &Path) -> Option<PathBuf> {
     let mounts = mount_table::read().ok()?.into_iter();
     let mut avoided = Vec::from_iter(

@@ -89,6 +89,7 @@ pub use self::at_risk::AtRisk;
 pub use self::caches::page_tail::{Order, Reader};
 pub use self::call_time::spawn_commit;
 pub use self::commit::may_be_first_part;
+pub use self::filesystem::replay::recover_saved_queue;
 pub use self::filesystem::{
     Allocation, Destination, Detached, Filesystem, MovedDirectories, NewFile, Opened, PathStep, Stored,
     Transfer, WritePosition,
@@ -108,9 +109,7 @@ pub use self::read::seek::Sought;
 pub use self::state::buffer as write_buffer;
 pub use self::state::recent_lookups::ThreadId;
 pub use self::state::unlinked::UnlinkedBy;
-pub use self::write_back::{
-    DivertedDirectories, RecoveryDirectory, Safety, Saving, WriteBack, recover_saved_queue,
-};
+pub use self::write_back::{DivertedDirectories, RecoveryDirectory, Safety, Saving, WriteBack};
 pub use quorumfs_client::{Cluster, FreshContent};
 pub use quorumfs_proto::Durability;
 

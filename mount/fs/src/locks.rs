@@ -13,9 +13,9 @@
 //! - This mount records a lock only when it tells the application so. A cancelled request is undone by
 //!   reporting the recorded locks (see below), which cannot affect a lock that its owner has taken before or
 //!   since.
-//! - After the session has expired, the next one reclaims its locks unless there was a conflict ([`claims`]).
-//!   Otherwise their handles return EIO, and uncommitted data is discarded even if its lock was released,
-//!   because another mount may have locked the file since.
+//! - After the session has expired, the next one reclaims its locks unless there was a conflict
+//!   ([`crate::mount::claims`]). Otherwise their handles return EIO, and uncommitted data is discarded even
+//!   if its lock was released, because another mount may have locked the file since.
 //!
 //! # Reporting
 //!
@@ -25,7 +25,6 @@
 //! That ends a delegation, undoes grants that nobody has accepted, and settles commands whose outcome is
 //! unknown.
 
-pub(crate) mod claims;
 mod sqlite;
 
 use std::sync::Arc;

@@ -2,6 +2,7 @@
 //! commits its dirty data.
 
 pub(crate) mod access_times;
+pub(crate) mod claims;
 pub(crate) mod leased;
 pub(crate) mod lock_table;
 

@@ -28,9 +28,9 @@ mod diversions;
 mod prediction;
 mod recovery;
 mod rejection;
-mod replay;
 mod reports;
-mod saved;
+mod restoring;
+pub(crate) mod saved;
 mod saving;
 
 use std::collections::VecDeque;
@@ -54,7 +54,6 @@ pub use self::diversions::DivertedDirectories;
 use self::recovery::Recovery;
 pub use self::recovery::RecoveryDirectory;
 use self::rejection::{Incident, IncidentRules};
-pub use self::replay::recover_saved_queue;
 use self::reports::Reports;
 pub use self::saved::Saving;
 pub use self::saving::Safety;
@@ -83,7 +82,7 @@ const CHUNKS_TOGETHER_MAX: usize = 128;
 const ENTRIES_TOGETHER_MAX: usize = (COMMAND_OPERATIONS_MAX - 2) / 2;
 /// The pause between two attempts at an entry that cannot be committed. Each attempt costs the full disks a
 /// log entry.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// State that only the committing task uses.
 #[derive(Debug, Default)]

@@ -236,8 +236,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
                     Some(original) if rewritten.is_none() => original.size.min(seen.size),
                     _ => 0,
                 };
-                // The copy is completed with the current data, which may have been written for another owner, or
-                // in a place that this one cannot reach.
+                // The copy is completed with the current data, which may have been written for another owner,
+                // or in a place that this one cannot reach.
                 let is_owners = match &original {
                     Some(now) if shared_bytes > 0 => now.uid == seen.uid && self.is_at(inode, places).await?,
                     _ => !places.is_empty(),

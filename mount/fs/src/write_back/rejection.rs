@@ -47,7 +47,7 @@ pub(super) struct Incident {
 
 /// What an incident means for the later entries. Saved queues store this.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct IncidentRules {
+pub(crate) struct IncidentRules {
     /// The number of the last queue entry that belongs to the incident; 0 while nothing was rejected.
     pub(super) through: u64,
     /// The new inodes that were created in the recovery directory instead of at their paths.

@@ -48,22 +48,22 @@ pub struct Saving {
 
 /// The uncommitted changes of a mount at the time of a save.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Contents {
-    pub(super) cluster: ClusterId,
+pub(crate) struct Contents {
+    pub(crate) cluster: ClusterId,
     /// The mounted directory.
-    pub(super) root: InodeNumber,
+    pub(crate) root: InodeNumber,
     /// The description of the mount's sessions, which has the identity by which it is fenced.
-    pub(super) description: String,
+    pub(crate) description: String,
     /// The number of the entry before the first.
-    pub(super) before: u64,
-    pub(super) entries: Vec<Entry<InodeNumber>>,
-    pub(super) data: BTreeMap<InodeNumber, SavedData>,
-    pub(super) progress: Progress,
+    pub(crate) before: u64,
+    pub(crate) entries: Vec<Entry<InodeNumber>>,
+    pub(crate) data: BTreeMap<InodeNumber, SavedData>,
+    pub(crate) progress: Progress,
 }
 
 impl Contents {
     /// Returns the entries that are not known to be decided.
-    pub(super) fn undecided(&self) -> &[Entry<InodeNumber>] {
+    pub(crate) fn undecided(&self) -> &[Entry<InodeNumber>] {
         let decided = self.progress.decided.saturating_sub(self.before);
         self.entries.get(decided as usize..).unwrap_or_default()
     }
@@ -71,52 +71,52 @@ impl Contents {
 
 /// How much of the [`Contents`] is committed, and what the rest is based on.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Progress {
+pub(crate) struct Progress {
     /// A random number that tells the saves of one directory apart.
-    pub(super) save: u64,
-    pub(super) sessions: Vec<Predecessor>,
-    pub(super) attempts: Vec<Attempt>,
+    pub(crate) save: u64,
+    pub(crate) sessions: Vec<Predecessor>,
+    pub(crate) attempts: Vec<Attempt>,
     /// As in [`crate::state::queue::WriteBackQueue`].
-    pub(super) decided: u64,
-    pub(super) sent: u64,
-    pub(super) versions: Vec<(InodeNumber, u64)>,
-    pub(super) incident: IncidentRules,
+    pub(crate) decided: u64,
+    pub(crate) sent: u64,
+    pub(crate) versions: Vec<(InodeNumber, u64)>,
+    pub(crate) incident: IncidentRules,
     /// The files that have pending data, and those of `writers`.
-    pub(super) files: BTreeMap<InodeNumber, FileState>,
+    pub(crate) files: BTreeMap<InodeNumber, FileState>,
     /// The write handles and locking handles of the processes that have pending data.
-    pub(super) writers: Vec<Writer>,
+    pub(crate) writers: Vec<Writer>,
     /// The files whose locks are reclaimed together.
-    pub(super) claims: Vec<Vec<InodeNumber>>,
+    pub(crate) claims: Vec<Vec<InodeNumber>>,
     /// The session that has taken these locks, and those that may have reclaimed them since.
-    pub(super) lockers: Vec<SessionId>,
+    pub(crate) lockers: Vec<SessionId>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct FileState {
-    pub(super) committed: Attributes,
-    pub(super) base: Seen,
-    pub(super) remainder: Option<Remainder>,
-    pub(super) place: Option<ParentAndName>,
-    pub(super) is_removed_here: bool,
+pub(crate) struct FileState {
+    pub(crate) committed: Attributes,
+    pub(crate) base: Seen,
+    pub(crate) remainder: Option<Remainder>,
+    pub(crate) place: Option<ParentAndName>,
+    pub(crate) is_removed_here: bool,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Writer {
-    pub(super) inode: InodeNumber,
-    pub(super) process: u32,
-    pub(super) appends: bool,
-    pub(super) is_strict: bool,
+pub(crate) struct Writer {
+    pub(crate) inode: InodeNumber,
+    pub(crate) process: u32,
+    pub(crate) appends: bool,
+    pub(crate) is_strict: bool,
 }
 
 /// The locked directory of a saved queue.
 #[derive(Debug)]
-pub(super) struct Directory {
-    pub(super) path: PathBuf,
+pub(crate) struct Directory {
+    pub(crate) path: PathBuf,
     locked: File,
 }
 
 impl Directory {
-    pub(super) fn create(saving: &Saving, name: &str) -> io::Result<Directory> {
+    pub(crate) fn create(saving: &Saving, name: &str) -> io::Result<Directory> {
         let path = saving.location.join(name);
         create_private_dirs(&path)?;
         let fill = || {
@@ -133,7 +133,7 @@ impl Directory {
     }
 
     /// Fails with [`io::ErrorKind::WouldBlock`] while another process has the lock.
-    pub(super) fn lock(path: &Path) -> io::Result<Directory> {
+    pub(crate) fn lock(path: &Path) -> io::Result<Directory> {
         let locked = File::open(path)?;
         locked.try_lock()?;
         Ok(Directory {
@@ -150,16 +150,16 @@ impl Directory {
         })
     }
 
-    pub(super) fn write(&self, contents: &Contents) -> io::Result<()> {
+    pub(crate) fn write(&self, contents: &Contents) -> io::Result<()> {
         self.replace(QUEUE, &codec::encode_checked_as(FORMAT, contents))
     }
 
-    pub(super) fn write_progress(&self, progress: &Progress) -> io::Result<()> {
+    pub(crate) fn write_progress(&self, progress: &Progress) -> io::Result<()> {
         self.replace(PROGRESS, &codec::encode_checked_as(FORMAT, progress))
     }
 
     /// Returns the contents with their latest progress, or `None` for debris.
-    pub(super) fn read(&self) -> anyhow::Result<Option<Contents>> {
+    pub(crate) fn read(&self) -> anyhow::Result<Option<Contents>> {
         let Some(mut contents) = self.read_file::<Contents>(QUEUE)? else {
             return Ok(None);
         };
@@ -182,7 +182,7 @@ impl Directory {
     }
 
     /// Records and logs that the changes will never be applied in place, for this `reason`.
-    pub(super) fn refuse(&self, reason: &str) {
+    pub(crate) fn refuse(&self, reason: &str) {
         tracing::error!(
             directory = %self.path.display(),
             "uncommitted changes stay on this machine, because {reason}; `quorumfs status` shows how to recover their data"
@@ -191,7 +191,7 @@ impl Directory {
         let _ = self.replace(REFUSAL, reason.as_bytes());
     }
 
-    pub(super) fn remove(&self) -> io::Result<()> {
+    pub(crate) fn remove(&self) -> io::Result<()> {
         if_exists(fs::remove_file(self.path.join(QUEUE)))?;
         self.locked.sync_all()?;
         // What remains is debris.

@@ -2,7 +2,7 @@
 //!
 //! The mount goes on committing from memory. Invariants:
 //! - While a save exists, no mutation is sent before the save has recorded it. After a crash at any moment,
-//!   [`super::replay`] can therefore find out exactly what is committed.
+//!   the replay can therefore find out exactly what is committed.
 //! - If that record fails, the mutation is sent anyway. The cluster then refuses the replay, so nothing is
 //!   applied twice.
 //! - A save is removed only when all that it has is committed or in the recovery directory. If any of it is
@@ -21,7 +21,7 @@ use quorumfs_proto::conflict::Seen;
 use super::WriteBack;
 use super::recovery::timestamp;
 use super::saved::{Contents, Directory, FileState, Progress, Saving, Writer};
-use crate::locks::claims::claims_of;
+use crate::mount::claims::claims_of;
 use crate::state::flights::Table;
 use crate::state::pending::saved::{Remainder, SavedExtent};
 use crate::state::queue::{Entry, WriteBackQueue};
@@ -99,7 +99,7 @@ impl<C: Cluster> WriteBack<C> {
     }
 
     /// Takes over the save in `directory` for its replay.
-    pub(super) fn adopt(&self, directory: Directory, progress: Progress) {
+    pub(crate) fn adopt(&self, directory: Directory, progress: Progress) {
         *self.saves.disk.lock() = Some(directory);
         *self.saves.extent.lock() = Some(Extent {
             id: progress.save,
@@ -414,7 +414,7 @@ impl<C: Cluster> WriteBack<C> {
     }
 
     /// Gives up the replay of the save, for this `reason`. Blocking.
-    pub(super) fn refuse_save(&self, reason: &str) {
+    pub(crate) fn refuse_save(&self, reason: &str) {
         self.refuse_in(&mut self.saves.disk.lock(), reason);
     }
 }

@@ -3,7 +3,8 @@
 //!
 //! The oracle (P1): whatever was accepted before a `sync` or an orderly stop is in place, or among the
 //! recovered files, and no append is made twice. Unless something stands in the way, each open file, and
-//! the rest of each directory, is exactly as its program had it at the `sync` or later, and nothing is recovered.
+//! the rest of each directory, is exactly as its program had it at the `sync` or later, and nothing is
+//! recovered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -59,7 +59,8 @@ impl RowWriter {
         for (id, mount) in self.mount_records()? {
             self.fence_start(machine, id, mount)?;
         }
-        // A later start with the same identity file may have replaced the record of one that has a saved queue.
+        // A later start with the same identity file may have replaced the record of one that has a saved
+        // queue.
         if self.summary.feature_level >= level::RESUMPTION {
             for (session, record) in self.collect::<Sessions>(KeyRange::ALL, usize::MAX)? {
                 if MountOrigin::of_description(&record.description)
