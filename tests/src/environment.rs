@@ -15,11 +15,11 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// The directory that cargo built this test into: `target/debug` or `target/release`.
 fn profile_directory() -> PathBuf {
     let exe = std::env::current_exe().expect("path of the test binary");
-    let deps = exe.parent().expect("a binary lies in a folder");
-    match deps.file_name() {
-        Some(name) if name == "deps" => deps.parent().expect("deps lies in a folder").to_path_buf(),
-        _ => deps.to_path_buf(),
-    }
+    // Tests lie in `build/PACKAGE/HASH/out`, and programs in the directory itself.
+    let folder = exe.parent().expect("a binary lies in a folder");
+    let levels = if folder.ends_with("out") { 4 } else { 0 };
+    let profile = folder.ancestors().nth(levels);
+    profile.expect("Cargo's layout").to_path_buf()
 }
 
 /// Cargo's target directory.
