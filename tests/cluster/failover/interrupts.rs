@@ -213,7 +213,6 @@ fn p6_a_mount_without_a_quorum_can_be_taken_away() {
     for mount in [&forced, &lazy, &ended] {
         fs::write(mount.path("file"), "text").expect("write");
     }
-    let inode = std::os::unix::fs::MetadataExt::ino(&fs::metadata(ended.path("file")).expect("stat"));
     let dirty = format!(
         // The kernel queries file capabilities before the first write. Later, that query would block.
         "exec 3<>file; printf old >&3; : >'{0}'; until [ -e '{0}.go' ]; do sleep 0.05; done; printf new >&3; exec 3>&-",
@@ -257,15 +256,11 @@ fn p6_a_mount_without_a_quorum_can_be_taken_away() {
     ended.signal(Signal::SIGTERM);
     // Allow 30 s for the mount's users, plus the time that it spends trying to flush and to close its
     // session.
-    assert!(!ended.wait_ended(Duration::from_secs(70)).success());
-    let log = ended.log();
-    let line = log
-        .lines()
-        .find(|line| line.contains("did not reach the cluster and are lost"));
-    let line = line.unwrap_or_else(|| panic!("nothing is said of what is lost: {log}"));
+    assert!(ended.wait_ended(Duration::from_secs(70)).success());
     assert!(
-        line.contains("bytes=") && line.contains(&inode.to_string()),
-        "{line}"
+        ended
+            .log()
+            .contains("the next mount of this directory commits the saved changes")
     );
     assert!(!is_mounted(ended.directory()));
 }
