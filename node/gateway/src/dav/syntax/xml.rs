@@ -110,6 +110,13 @@ pub(crate) fn document_within(text: &str, elements_max: usize) -> Result<Documen
             return Err(BadXml::Syntax("a prefix has no namespace".to_string()));
         }
     }
+    // A response could not repeat such a name, because that namespace must not be declared.
+    let is_reserved = |node: Node<'_, '_>| node.tag_name().namespace() == Some(roxmltree::NS_XML_URI);
+    if document.descendants().any(is_reserved) {
+        return Err(BadXml::Syntax(
+            "an element has the reserved prefix 'xml'".to_string(),
+        ));
+    }
     Ok(document)
 }
 
