@@ -299,10 +299,7 @@ pub(super) async fn complete(mut request: S3Request) -> Result<Response, S3Error
                 Ok(Some(object)) => object,
                 // A duplicate of this request may win at any step, which makes the upload, a part or a
                 // condition fail here.
-                Err(error) if error.code.status().is_client_error() => {
-                    completed_earlier(&request, &completion).await?.ok_or(error)?
-                }
-                Err(error) => return Err(error),
+                Err(error) => completed_earlier(&request, &completion).await?.ok_or(error)?,
             };
             return completed(&request, &object);
         }
