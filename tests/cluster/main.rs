@@ -117,6 +117,7 @@ mod manual {
 
 /// What applications and users see of a mount.
 mod mount {
+    mod at_once;
     mod coherence;
     mod conformance;
     mod creations;
