@@ -610,15 +610,20 @@ impl SpaceMonitor {
         rule(&self.view(), &self.claims())
     }
 
-    /// Like [`SpaceMonitor::cluster_bytes`], but counts the space of unprotected snapshots as free if writes
-    /// can have it.
-    pub fn usable_bytes(&self) -> (u64, u64) {
-        let (capacity_bytes, free_bytes) = self.cluster_bytes();
-        let reclaimable_bytes = self.judge(SpaceView::reclaimable_bytes);
-        (
-            capacity_bytes,
-            capacity_bytes.min(free_bytes.saturating_add(reclaimable_bytes)),
-        )
+    /// Like [`SpaceMonitor::cluster_bytes`], but also counts as free what writes would wait for: unprotected
+    /// snapshots, chunks that are not swept yet, and the `departing_bytes` of the deleted files in `view`.
+    pub fn usable_bytes(&self, view: &quorumfs_metadata::View, departing_bytes: u64) -> (u64, u64) {
+        let figures = self.figures();
+        let referenced_bytes = self.recovery.referenced_bytes_in(view).unwrap_or(u64::MAX);
+        let unswept_bytes = self
+            .view()
+            .present
+            .forecast
+            .stored_bytes
+            .saturating_sub(referenced_bytes);
+        let coming_bytes = self.judge(SpaceView::reclaimable_bytes) + unswept_bytes + departing_bytes;
+        let free_bytes = figures.available_bytes.saturating_add(coming_bytes);
+        (figures.capacity_bytes, figures.capacity_bytes.min(free_bytes))
     }
 
     /// Records how many bytes only unprotected snapshots retain.

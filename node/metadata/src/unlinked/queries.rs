@@ -1,18 +1,21 @@
 //! Queries that tell the leader which sessions to poll about which unlinked inodes, and whether anything can
 //! be freed. The protocol is described in `unlinked::apply`.
 
-use quorumfs_proto::{FileKind, InodeNumber, SessionId};
+use quorumfs_proto::{FileKind, InodeNumber, SessionId, Timestamp};
 
 use crate::command::UnlinkedReply;
 use crate::fault::{Failure, StorageFault};
 use crate::store::overlay::KeyRange;
-use crate::tables::{Departed, Holds, Inodes, Orphans, Pins, Reclaimable, UnlinkedQueue};
+use crate::tables::{Departed, Holds, Inodes, Orphans, Pins, Reclaimable, Unlinked, UnlinkedQueue};
 use crate::tokens::TokenId;
 use crate::tokens::tables::RemovedTokens;
 use crate::view::View;
 
 /// Maximum number of inodes that are examined to find a removed tree.
 const REMOVED_TREES_SOUGHT_MAX: usize = 64;
+
+/// Maximum number of deleted files whose sizes are added up for one query.
+const DEPARTING_FILES_MAX: usize = 4096;
 
 /// Unlinked inodes about which a session has not replied, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -189,6 +192,26 @@ impl View {
             Some(_) => Freeing::WhenClosed,
             None => Freeing::Complete,
         })
+    }
+
+    /// Estimates the bytes of the deleted files that are about to be freed. A file that a session holds
+    /// counts only if it was deleted after `recent`, because mounts hold even closed files for a moment.
+    pub fn departing_bytes(&self, recent: Timestamp) -> Result<u64, StorageFault> {
+        let mut bytes = 0;
+        for row in self
+            .layers
+            .scan::<Unlinked>(KeyRange::ALL)?
+            .take(DEPARTING_FILES_MAX)
+        {
+            let (inode, unlinked) = row?;
+            if unlinked.maker.is_none()
+                && let Some(file) = self.get::<Inodes>(&inode)?
+                && (unlinked.holds == 0 || file.attributes.ctime >= recent)
+            {
+                bytes += file.attributes.allocated_bytes;
+            }
+        }
+        Ok(bytes)
     }
 
     /// Whether there are inodes that were unlinked below feature level 3.

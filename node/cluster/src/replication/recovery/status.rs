@@ -37,8 +37,13 @@ impl Recovery {
 
     /// Returns the bytes of the chunks that files and snapshots refer to; 0 until they have been counted.
     pub fn referenced_bytes(&self) -> u64 {
-        let now = self.context.view().named_change();
-        self.ledger.lock().named(now).map_or(0, |named| named.bytes)
+        self.referenced_bytes_in(&self.context.view()).unwrap_or(0)
+    }
+
+    /// Like [`Self::referenced_bytes`], as of `view`.
+    pub fn referenced_bytes_in(&self, view: &quorumfs_metadata::View) -> Option<u64> {
+        let now = view.named_change();
+        self.ledger.lock().named(now).map(|named| named.bytes)
     }
 
     /// Returns the bytes that recovery expects to store. While chunks are lost, there is no telling how many
