@@ -849,7 +849,10 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
             );
         }
         let name = convert::xattr_name(name.as_bytes());
-        let value = Bytes::copy_from_slice(value);
+        let value = self.view.owners.swap_in_xattr(
+            name.as_ref().ok().and_then(AclKind::of),
+            Bytes::copy_from_slice(value),
+        );
         self.serve(
             call,
             move |fs| async move {
@@ -895,9 +898,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let is_shutdown = is_root && name == SHUTDOWN.to_bytes() && caller.is_root_or_owner();
         let inode = self.cluster_inode(inode);
         let checked_name = convert::xattr_name(name);
-        if let (Ok(inode), Ok(name)) = (inode, &checked_name)
-            && AclKind::of(name) == Some(AclKind::Access)
-        {
+        let (acl, owners) = (checked_name.as_ref().ok().and_then(AclKind::of), self.view.owners);
+        if let (Ok(inode), Some(AclKind::Access)) = (inode, acl) {
             self.view.acls.note_read(inode);
         }
         let root = is_root.then(|| (self.view.root.clone(), request.pid()));
@@ -940,7 +942,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 }
                 Ok(Bytes::new())
             },
-            reply_xattr(size),
+            move |reply, value| reply_xattr(size)(reply, owners.swap_in_xattr(acl, value)),
         );
     }
 

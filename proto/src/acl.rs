@@ -163,6 +163,19 @@ impl Acl {
             && (has(Tag::Mask) || !self.0.iter().any(is_named))
     }
 
+    /// Returns this list with other IDs in the entries of named users and groups.
+    pub fn with_ids(mut self, user: impl Fn(u32) -> u32, group: impl Fn(u32) -> u32) -> Acl {
+        for entry in &mut self.0 {
+            entry.tag = match entry.tag {
+                Tag::User(id) => Tag::User(user(id)),
+                Tag::Group(id) => Tag::Group(group(id)),
+                unnamed => unnamed,
+            };
+        }
+        self.0.sort_by_key(|entry| entry.tag);
+        self
+    }
+
     /// Returns the value of the extended attribute.
     pub fn encode(&self) -> Bytes {
         let mut value = BytesMut::with_capacity(4 + ENTRY_BYTES * self.0.len());

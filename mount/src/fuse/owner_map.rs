@@ -5,7 +5,9 @@
 //! two then swap IDs, so that the local user does not also own the files of whoever has the same ID in the
 //! cluster.
 
+use bytes::Bytes;
 use quorumfs_proto::scope::Owner;
+use quorumfs_proto::{Acl, AclKind};
 
 /// The translation of user IDs, or of group IDs.
 #[derive(Clone, Copy, Debug, Default)]
@@ -48,6 +50,16 @@ pub struct OwnerMap {
 impl OwnerMap {
     pub fn is_fixed(self) -> bool {
         self.users.fixed.is_some()
+    }
+
+    /// Translates the `value` of an extended attribute to the kernel's IDs or back, if it is an `acl`.
+    pub fn swap_in_xattr(self, acl: Option<AclKind>, value: Bytes) -> Bytes {
+        match acl.filter(|_| self.is_fixed()).map(|_| Acl::decode(&value)) {
+            Some(Ok(Some(acl))) => acl
+                .with_ids(|uid| self.users.swap(uid), |gid| self.groups.swap(gid))
+                .encode(),
+            _ => value,
+        }
     }
 
     /// Returns the translation that shows the token's `owner` as `uid` and `gid`, where they are given.

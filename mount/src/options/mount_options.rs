@@ -84,6 +84,8 @@ pub struct MountOptions {
     pub uid: Option<u32>,
     /// `gid=N`: the same for the group.
     pub gid: Option<u32>,
+    /// `local-owner=UID:GID`: the defaults for these two, if the token has a fixed owner.
+    pub local_owner: Option<(u32, u32)>,
     /// `identity-file=FILE`: keeps the identity, and thus a fence, for later mounts.
     pub identity_file: Option<PathBuf>,
     /// `recover=QUEUE`: stores the data of this saved queue among the recovered files, instead of mounting.
@@ -132,6 +134,7 @@ impl Default for MountOptions {
             token_file: None,
             uid: None,
             gid: None,
+            local_owner: None,
             identity_file: None,
             recover: None,
             log_file: None,
@@ -304,6 +307,11 @@ impl MountOptions {
             "token-file" | "token_file" => self.token_file = path()?,
             "uid" => self.uid = id()?,
             "gid" => self.gid = id()?,
+            "local-owner" | "local_owner" => {
+                let ids = needed("1000:1000")?.split_once(':');
+                let ids = ids.and_then(|(uid, gid)| uid.parse().ok().zip(gid.parse().ok()));
+                self.local_owner = Some(ids.ok_or_else(|| bad("two numeric IDs, as in 1000:1000"))?);
+            }
             "identity-file" | "identity_file" => self.identity_file = path()?,
             "recover" => self.recover = path()?,
             "log-file" | "log_file" => self.log_file = path()?,

@@ -168,7 +168,10 @@ async fn build(
     adapter.learn_root().await;
     let (uid, gid) = (request.options.uid, request.options.gid);
     match scope.and_then(|scope| scope.owner) {
-        Some(owner) => adapter.map_owner(owner, uid, gid),
+        Some(owner) => {
+            let (user, group) = request.options.local_owner.unzip();
+            adapter.map_owner(owner, uid.or(user), gid.or(group));
+        }
         None if uid.or(gid).is_some() => {
             bail!("the options uid and gid need a mount token that was created with --owner")
         }

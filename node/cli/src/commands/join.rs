@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
+use nix::unistd::{Uid, User};
 use quorumfs_api::membership::{LayoutView, MembershipView, check_spelling};
 use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::{Connection, Node};
@@ -43,6 +44,10 @@ pub struct JoinArgs {
     /// Honour device files in the mount, with the same risk.
     #[arg(long, requires = "directory")]
     pub dev: bool,
+    /// The local user who gets the files of the invitation's fixed owner, if it has one. The default is the
+    /// user who runs sudo.
+    #[arg(long, value_name = "NAME", requires = "directory")]
+    pub user: Option<String>,
     #[command(flatten)]
     pub options: NodeOptions,
 }
@@ -84,10 +89,12 @@ pub fn run(connection: &Connection, wanted: &JoinArgs, json: bool) -> anyhow::Re
         return Ok(());
     }
     if let Some(directory) = &wanted.directory {
-        let flags = [
+        let owner = local_owner(wanted.user.as_deref())?;
+        let mut flags = vec![
             if wanted.suid { "suid" } else { "nosuid" },
             if wanted.dev { "dev" } else { "nodev" },
         ];
+        flags.extend(owner.as_deref());
         let directory = mount::set_up(&invitation, directory, &flags)?;
         let text = format!("{directory} is mounted, and /etc/fstab mounts it at boot.");
         print_result(json, json!({"directory": directory}), &text);
@@ -101,6 +108,24 @@ pub fn run(connection: &Connection, wanted: &JoinArgs, json: bool) -> anyhow::Re
     let retry = Retry::every(POLL_INTERVAL).within(VOTES_TIMEOUT);
     while awaits_votes(&node)? && retry.again_blocking() {}
     members::run(&node, None, json)
+}
+
+/// Returns the mount option that shows a token's fixed owner as the user `name`, or as the caller of sudo.
+fn local_owner(name: Option<&str>) -> anyhow::Result<Option<String>> {
+    let user = match name {
+        Some(name) => {
+            let user = User::from_name(name)?.filter(|user| !user.uid.is_root());
+            Some(user.with_context(|| {
+                format!("--user needs an ordinary user of this machine, and '{name}' is none")
+            })?)
+        }
+        None => {
+            let uid = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse().ok());
+            uid.filter(|uid| *uid != 0)
+                .and_then(|uid| User::from_uid(Uid::from_raw(uid)).ok()?)
+        }
+    };
+    Ok(user.map(|user| format!("local-owner={}:{}", user.uid, user.gid)))
 }
 
 fn awaits_votes(node: &Node) -> anyhow::Result<bool> {
