@@ -35,6 +35,8 @@ mod readers;
 mod replies;
 mod rollbacks;
 mod session;
+mod size_probe;
+mod small_offsets;
 mod snapshot_inodes;
 mod status_calls;
 mod system_call;
@@ -64,6 +66,7 @@ use quorumfs_proto::lock::{self, LockRange};
 use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId, SnapshotKind};
 use quorumfs_proto::{AclKind, Attributes, FsError, Name, SymlinkTarget};
+use quorumfs_runtime::processes::is_32_bit;
 
 use crate::quota_text;
 use crate::statistics::{ATTRIBUTE, Verb, attribute_value};
@@ -730,6 +733,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         // the mount. O_NOFOLLOW shows a program that walks a tree.
         let precedes_syncfs =
             flags.0 & (libc::O_DIRECTORY | libc::O_NOFOLLOW) == 0 && !self.capabilities.has_syncfs;
+        let small_offsets = is_32_bit(request.pid()).then(|| Arc::clone(&self.small_offsets));
         let call = (Verb::OpenDirectory, request, inode, reply);
         let root = (inode == INodeNo::ROOT).then(|| (self.view.root.clone(), request.pid()));
         let inode = self.cluster_inode(inode);
@@ -748,6 +752,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 if let Some((root, thread)) = root {
                     root.opened(thread, handle);
                 }
+                small_offsets.inspect(|offsets| offsets.opened(handle));
                 reply.opened(FileHandle(handle), FopenFlags::empty());
             },
         );
@@ -792,6 +797,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         reply: ReplyEmpty,
     ) {
         self.view.root.closed(handle.0);
+        self.small_offsets.closed(handle.0);
         self.serve(
             (Verb::ReleaseDirectory, request, inode, reply),
             move |fs| async move { fs.directories().release_directory(handle.0) },
@@ -1099,13 +1105,18 @@ impl<C: Cluster> FuseAdapter<C> {
         detail: EntryDetail,
     ) -> impl Future<Output = Result<Vec<DirectoryItem>, FsError>> + use<C> {
         let admission = self.view.root.admission_of(handle.0);
+        let offsets = Arc::clone(&self.small_offsets);
         async move {
             if let Some(shown) = admission {
                 Box::pin(shown.confirm(fs.clone())).await?;
             }
-            fs.directories()
-                .read_directory(handle.0, offset, detail, LISTING_BYTES)
-                .await
+            let after = offsets.cookie(handle.0, offset)?;
+            let mut items = fs
+                .directories()
+                .read_directory(handle.0, after, detail, LISTING_BYTES)
+                .await?;
+            offsets.translate(handle.0, &mut items);
+            Ok(items)
         }
     }
 

@@ -308,6 +308,11 @@ impl Mounted {
         self.device_number.split_once(':')?.1.parse().ok()
     }
 
+    /// Returns the mount point, and [`Mounted::connection`].
+    pub fn location(&self) -> (PathBuf, u32) {
+        (self.path.clone(), self.connection().unwrap_or(0))
+    }
+
     /// Raises the kernel's readahead. Fails if sysfs is missing or not writable, in which case the mount
     /// still works.
     pub fn raise_read_ahead(&self) -> io::Result<()> {

@@ -7,6 +7,7 @@
 mod attributes;
 mod callers;
 mod data;
+mod following;
 mod namespace;
 mod open;
 pub(crate) mod replay;
@@ -106,13 +107,14 @@ impl<C: Cluster> Filesystem<C> {
         let write_back = Arc::new(WriteBack::new(mount.clone()));
         let committer = Arc::new(Committer::new(mount.clone(), write_back.clone()));
         let metadata = Arc::new(Metadata::new(mount.clone(), write_back.clone()));
+        let pages = Arc::new(KernelPages::new(mount.clone()));
         let reads = Arc::new(Reads::new(
             mount.clone(),
             write_back.clone(),
             committer.clone(),
             metadata.clone(),
+            pages.clone(),
         ));
-        let pages = Arc::new(KernelPages::new(mount.clone()));
         let filesystem = Arc::new(Filesystem {
             locks: Arc::new(FileLocks::new(
                 mount.clone(),
@@ -168,6 +170,16 @@ impl<C: Cluster> Filesystem<C> {
                         return Ok(Step::Done);
                     };
                     mount.refresh_bases(confirmations).await;
+                    Ok(Step::Idle)
+                });
+            tasks
+                .worker("follow-open-files", &Arc::downgrade(&filesystem))
+                .every(refresh::CHECK_INTERVAL)
+                .start_with_state(async |filesystem: Weak<Self>, last: &mut u64| {
+                    let Some(filesystem) = filesystem.upgrade() else {
+                        return Ok(Step::Done);
+                    };
+                    filesystem.follow_open_files(last).await;
                     Ok(Step::Idle)
                 });
         }
@@ -434,6 +446,8 @@ impl<C: Cluster> LeaseHolder for Recalls<C> {
         // Spawned, because a commit must not be dropped halfway.
         let committing = quorumfs_runtime::spawn(async move {
             let filesystem = filesystem?;
+            let files = filesystem.mount.open.handles().into_iter().map(|(_, file)| file);
+            filesystem.pages.write_back_mappings(files.collect()).await;
             // The response tells the leader that all closed files are committed, so the timeout of calls must
             // not end this wait.
             filesystem.write_back.drain_queue().await;

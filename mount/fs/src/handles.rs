@@ -25,6 +25,7 @@ use tokio::sync::{MutexGuard, Notify};
 pub(crate) use self::fencing::WriteKind;
 use crate::at_risk::RiskFlag;
 use crate::caches::extent_cache::{ExtentBudget, ExtentCache};
+use crate::caches::kernel_sizes::KernelSizes;
 use crate::caches::page_tail::PageTail;
 use crate::caches::page_versions::{DropId, PageVersions};
 use crate::call_time::{Awaited, Uploads};
@@ -66,8 +67,10 @@ pub struct SharedInode<Put> {
     pub commit_lock: tokio::sync::Mutex<()>,
     /// Held while the kernel's pages of this file are dropped.
     pub page_drop_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Cloned by each request of the kernel whose reply may reduce the size of the file.
-    pub(crate) size_requests: Arc<()>,
+    /// Held while the kernel's size of this file is observed.
+    pub(crate) size_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Cloned while the kernel is being told that the file has grown.
+    pub(crate) extensions: Arc<()>,
     /// Held while the extents of a cell are queried, so that a reader and its readahead do not send the same
     /// query.
     pub(crate) extents_lock: tokio::sync::Mutex<()>,
@@ -372,6 +375,7 @@ pub struct OpenFiles<Put> {
     extents: ExtentBudget,
     has_mappable: RiskFlag,
     pub(crate) page_versions: PageVersions,
+    pub(crate) kernel_sizes: Arc<KernelSizes>,
     pub(crate) failures: Failures,
 }
 
@@ -390,6 +394,7 @@ impl<Put> OpenFiles<Put> {
             extents,
             has_mappable,
             page_versions: PageVersions::default(),
+            kernel_sizes: Arc::default(),
             failures: Failures::new(has_losses),
         }
     }
@@ -402,7 +407,8 @@ impl<Put> OpenFiles<Put> {
                 inode,
                 commit_lock: tokio::sync::Mutex::new(()),
                 page_drop_lock: Arc::default(),
-                size_requests: Arc::default(),
+                size_lock: Arc::default(),
+                extensions: Arc::default(),
                 extents_lock: tokio::sync::Mutex::new(()),
                 append_closed: Notify::new(),
                 patched: Notify::new(),
@@ -431,6 +437,16 @@ impl<Put> OpenFiles<Put> {
     pub fn use_count(&self, inode: InodeNumber) -> u32 {
         let tables = self.tables.lock();
         tables.inodes.get(&inode).map_or(0, |entry| entry.use_count)
+    }
+
+    /// Returns the open handles of `inode`.
+    pub(crate) fn handles_of(&self, inode: InodeNumber) -> Vec<Arc<OpenFile<Put>>> {
+        let tables = self.tables.lock();
+        let files = tables
+            .files
+            .values()
+            .filter(|file| file.open_inode.inode == inode);
+        files.cloned().collect()
     }
 
     /// Returns a loss of `inode` that an open write handle has not reported to an `fsync`.

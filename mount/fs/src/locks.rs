@@ -582,21 +582,17 @@ impl<C: Cluster> FileLocks<C> {
         self.report_locks(file, &mut state).await
     }
 
-    /// Commits the dirty data of a file before another mount can lock it.
+    /// Commits the dirty data of a file, and the stores to its mappings, before another mount can lock it.
+    /// Fails while any of it awaits space, so the cluster keeps the lock until then.
     async fn commit_for_others(&self, inode: InodeNumber) -> Result<(), FsError> {
-        match self.mount.open.find(inode) {
-            Some(open_inode) => {
-                let committed = uninterruptible(self.committer.commit_before_change(&open_inode)).await;
-                // Data that awaits space must not keep a lock meanwhile. It becomes conflicting if the next
-                // holder writes first.
-                if open_inode.awaiting_space().is_some() {
-                    Ok(())
-                } else {
-                    committed
-                }
-            }
-            None => Ok(()),
+        let Some(open_inode) = self.mount.open.find(inode) else {
+            return Ok(());
+        };
+        let files = self.mount.open.handles_of(inode);
+        if files.iter().any(|file| file.history.lock().has_excluded) {
+            Box::pin(self.pages.write_back_mappings(files)).await;
         }
+        uninterruptible(self.committer.commit_before_change(&open_inode)).await
     }
 
     /// Reports this mount's locks on a file to the cluster, which ends the delegation.

@@ -10,8 +10,8 @@
 //!   may wait for a drop.
 //! - The kernel ignores the size in a reply whose request is older than a drop. Until its next query, reads,
 //!   mappings and lseek(2) would use the old size. A drop is therefore followed by [`PageCache::extend`].
-//! - Nothing but a reply or a short read can reduce the kernel's size. So that the kernel accepts it, no
-//!   pages are dropped around such a reply. After attributes with a smaller size, it drops all pages itself.
+//! - The kernel may ignore a smaller size for the same reason, and would then fill a short read with zeros up
+//!   to its old size. Such a reply waits until [`PageCache::shrink`] has seen the size change.
 //! - When a reply's attributes increase the size, the kernel zeroes the part of the page beyond the new end.
 //!   By then, another append may have happened. An extension has no such effect, so it is done before the
 //!   reply.
@@ -20,18 +20,21 @@
 //!   therefore extended to the end of the append before the reply.
 //! - The kernel copies a write into its pages before it sends the request, and may keep them after an error.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use quorumfs_proto::lease::{ChangedInode, ContentChange};
-use quorumfs_proto::{Attributes, InodeNumber};
-use quorumfs_runtime::Blocking;
+use quorumfs_proto::{Attributes, FileKind, InodeNumber};
+use quorumfs_runtime::{Blocking, Retry};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
-use crate::caches::page_tail::{PAGE_BYTES, PageTail, Reader, SHRINKING_TIME};
+use crate::caches::kernel_sizes::KernelSizes;
+use crate::caches::page_tail::{PAGE_BYTES, PageTail, Reader};
+use crate::handles::OpenFile;
 use crate::mount::Mount;
-use crate::{Cluster, OpenInode};
+use crate::{Cluster, OpenInode, Put};
 
 /// Maximum time that the reply to a write waits for the drop of a page. The kernel may keep that page locked
 /// until it gets the reply, which blocks the drop. Timing out is safe in that case, because applications
@@ -44,6 +47,10 @@ const OVERWRITTEN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum time that a recall waits for the drop of pages.
 const RECALLED_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// Time within which an extension has raised the kernel's size. It may then still wait for the lock of a
+/// page.
+const EXTENSION_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// How long the kernel keeps the pages of a file without a lease. The reader needs this time to copy from
 /// them.
@@ -60,10 +67,11 @@ pub trait PageCache: Send + Sync {
     fn wait_for_readers(&self, readers: &[Reader]);
     /// Raises the size of `inode` to `size`, which is not 0, if it is smaller. Changes no page.
     fn extend(&self, inode: InodeNumber, size: u64);
-    /// Whether the kernel has sent requests that the mount has not read yet.
-    fn has_unread_requests(&self) -> bool {
-        false
-    }
+    /// Makes the kernel query the size of `inode`, which `user` has open, until that is at most `wanted`.
+    /// Returns the kernel's size, unless it cannot be observed. Waits for no read.
+    fn shrink(&self, inode: InodeNumber, user: Reader, wanted: &dyn Fn() -> u64) -> Option<u64>;
+    /// Whether `process` may have a shared mapping of `inode`.
+    fn may_map(&self, inode: InodeNumber, process: u32) -> bool;
 }
 
 /// Keeps the kernel's page cache consistent with the sizes and versions that replies report.
@@ -91,14 +99,6 @@ impl<C: Cluster> KernelPages<C> {
     pub(crate) async fn present(&self, attributes: Attributes) -> Attributes {
         let (seen, open_inode) = self.present_now(attributes, |_, _| ());
         let Some(open_inode) = open_inode else { return seen };
-        if open_inode
-            .state
-            .lock()
-            .tail
-            .report_if_shrinking(seen.size, Instant::now())
-        {
-            return seen;
-        }
         let has_dropped = self.drop_outdated(&open_inode, seen.content_version).await;
         if !open_inode.state.lock().tail.try_report_attributes(seen.size) {
             self.drop_and_report(&open_inode, seen.size, PageTail::try_report_attributes)
@@ -128,8 +128,7 @@ impl<C: Cluster> KernelPages<C> {
     }
 
     /// Drops the file's pages shortly after a read if this mount has no lease on it, because no recall would
-    /// announce a change. So it does if the read has found the file truncated: the kernel may learn the size
-    /// from that read, and then keeps its pages.
+    /// announce a change.
     pub(crate) fn expire_unleased(&self, open_inode: &OpenInode<C>) {
         let Some(page_cache) = self.page_cache.get() else {
             return;
@@ -137,20 +136,102 @@ impl<C: Cluster> KernelPages<C> {
         // Check the lease without holding the state lock, which a recall takes.
         let committed = open_inode.state.lock().committed.clone();
         let is_leased = committed.is_none_or(|committed| !self.mount.leases.lease_on(&committed).is_zero());
-        {
-            let mut state = open_inode.state.lock();
-            let is_truncated =
-                state.tail.is_shrinking(Instant::now()) && state.tail.reported_size() > Some(state.size());
-            if (is_leased && !is_truncated) || std::mem::replace(&mut state.pages_expire, true) {
-                return;
-            }
+        if is_leased || std::mem::replace(&mut open_inode.state.lock().pages_expire, true) {
+            return;
         }
         let page_cache = Arc::clone(page_cache);
         let open_inode = Arc::clone(open_inode);
         quorumfs_runtime::spawn(async move {
             tokio::time::sleep(UNLEASED_PAGES_TIME).await;
-            let _ = quorumfs_runtime::blocking(move || expire::<C>(&open_inode, &*page_cache)).await;
+            {
+                let mut state = open_inode.state.lock();
+                state.pages_expire = false;
+                state.extents.clear();
+            }
+            let _ = quorumfs_runtime::blocking(move || page_cache.drop_from(open_inode.inode, 0)).await;
         });
+    }
+
+    /// Whether the kernel would pad a read that ends at the end of the file, `size`, with zeros.
+    pub(crate) fn may_exceed(&self, inode: InodeNumber, size: u64) -> bool {
+        self.page_cache.get().is_some() && self.sizes().of(inode).now > size
+    }
+
+    /// Called before `attributes` are reported to `caller`, who may be in lseek(2) and then uses the kernel's
+    /// size instead.
+    pub async fn prepare_smaller_size(&self, attributes: &Attributes, caller: Reader) {
+        if let Some(open_inode) = self.mount.open.find(attributes.inode)
+            && self.sizes().of(attributes.inode).settled > attributes.size
+        {
+            Box::pin(self.shrink(&open_inode, caller)).await;
+        }
+    }
+
+    /// Waits until the kernel's size of the file is at most the newest known one. Returns false if that
+    /// cannot be ensured.
+    pub(crate) async fn shrink(&self, open_inode: &OpenInode<C>, user: Reader) -> bool {
+        let Some(page_cache) = self.page_cache.get().cloned() else {
+            return false;
+        };
+        let lock = Arc::clone(&open_inode.size_lock).lock_owned().await;
+        let (file, sizes) = (Arc::clone(open_inode), Arc::clone(self.sizes()));
+        let observing = quorumfs_runtime::blocking(move || {
+            let _lock = lock;
+            if sizes.of(file.inode).now <= newest_size::<C>(&file) {
+                return true;
+            }
+            sizes.begin_observation(file.inode);
+            let retry = Retry::every(Duration::from_millis(1)).within(EXTENSION_TIME_MAX);
+            while Arc::strong_count(&file.extensions) > 1 && retry.again_blocking() {}
+            let size = page_cache.shrink(file.inode, user, &|| newest_size::<C>(&file));
+            size.inspect(|size| sizes.end_observation(file.inode, *size))
+                .is_some()
+        });
+        observing.await.unwrap_or(false)
+    }
+
+    /// Returns the reply to a query that [`PageCache::shrink`] has caused. It cannot wait, so it never shows
+    /// that the file has grown.
+    pub fn present_shrunk(&self, inode: InodeNumber) -> Option<Attributes> {
+        let open_inode = self.mount.open.find(inode)?;
+        let mut state = open_inode.state.lock();
+        let mut seen = state.attributes()?;
+        seen.size = seen.size.min(state.tail.reported_size().unwrap_or(u64::MAX));
+        state.tail.report(seen.size);
+        self.sizes().raise(inode, seen.size);
+        Some(seen)
+    }
+
+    /// Makes the kernel write back what applications have stored in shared mappings of these `files`. FUSE
+    /// can only do so by dropping the pages, so files that nobody maps are left alone.
+    pub(crate) async fn write_back_mappings(&self, files: Vec<Arc<OpenFile<Put<C>>>>) {
+        let Some(page_cache) = self.page_cache.get().cloned() else {
+            return;
+        };
+        let mut users = BTreeSet::new();
+        for file in files.iter().filter(|file| file.flags.read && file.flags.write) {
+            let processes = [file.flags.process].into_iter().chain(file.history.lock().locker);
+            users.extend(processes.map(|process| (file.open_inode.inode, process)));
+        }
+        if !users.is_empty() {
+            let _ = quorumfs_runtime::blocking(move || {
+                let mapped = users
+                    .into_iter()
+                    .filter(|(inode, process)| page_cache.may_map(*inode, *process));
+                for inode in BTreeSet::from_iter(mapped.map(|(inode, _)| inode)) {
+                    page_cache.drop_from(inode, 0);
+                }
+            })
+            .await;
+        }
+    }
+
+    pub(crate) fn is_attached(&self) -> bool {
+        self.page_cache.get().is_some()
+    }
+
+    fn sizes(&self) -> &Arc<KernelSizes> {
+        &self.mount.open.kernel_sizes
     }
 
     /// Like [`Self::present`], but reports the previous size instead of waiting. Also returns whether the
@@ -169,8 +250,9 @@ impl<C: Cluster> KernelPages<C> {
     /// Like [`KernelPages::present`], for the reply to a change of the size. Does not wait: the kernel drops
     /// the pages itself, and delays writes until the reply, so waiting for a drop here could deadlock.
     pub(crate) fn present_resized(&self, attributes: Attributes) -> Attributes {
-        self.present_now(attributes, |tail, seen| tail.report(seen.size))
-            .0
+        let (seen, _) = self.present_now(attributes, |tail, seen| tail.report(seen.size));
+        self.sizes().resized(seen.inode, seen.size);
+        seen
     }
 
     /// Adjusts `attributes` for uncommitted writes. If their file is open, calls `report` under its lock and
@@ -182,12 +264,16 @@ impl<C: Cluster> KernelPages<C> {
     ) -> (Attributes, Option<OpenInode<C>>) {
         self.mount.access_times.complete(&mut attributes);
         let Some(open_inode) = self.mount.open.find(attributes.inode) else {
+            if attributes.kind == FileKind::File && self.is_attached() {
+                self.sizes().raise(attributes.inode, attributes.size);
+            }
             return (attributes, None);
         };
         let mut state = open_inode.state.lock();
         state.update_attributes(&attributes);
         let mut seen = state.attributes().unwrap_or(attributes);
         report(&mut state.tail, &mut seen);
+        self.sizes().raise(seen.inode, seen.size);
         drop(state);
         (seen, Some(open_inode))
     }
@@ -195,6 +281,7 @@ impl<C: Cluster> KernelPages<C> {
     /// Waits until `size` may be reported for `open_inode`. The caller holds neither the commit lock nor
     /// anything that a read waits for.
     pub(crate) async fn prepare_size(&self, open_inode: &OpenInode<C>, size: u64) {
+        self.sizes().raise(open_inode.inode, size);
         if !open_inode.state.lock().tail.try_report(size) {
             Box::pin(self.drop_and_report(open_inode, size, PageTail::try_report)).await;
         }
@@ -218,8 +305,8 @@ impl<C: Cluster> KernelPages<C> {
 
     async fn extend(&self, open_inode: &OpenInode<C>, size: u64) {
         if let Some(page_cache) = self.page_cache.get().cloned() {
-            let open_inode = Arc::clone(open_inode);
-            let _ = quorumfs_runtime::blocking(move || extend::<C>(&open_inode, &*page_cache, size)).await;
+            let (file, sizes) = (Arc::clone(open_inode), Arc::clone(self.sizes()));
+            let _ = quorumfs_runtime::blocking(move || extend::<C>(&file, &*page_cache, &sizes, size)).await;
         }
     }
 
@@ -241,7 +328,7 @@ impl<C: Cluster> KernelPages<C> {
             state.tail.report(size);
             return;
         };
-        let (_, done) = spawn_drop::<C>(open_inode, lock, page_cache, size, DropScope::FromZeros);
+        let (_, done) = self.spawn_drop(open_inode, lock, page_cache, size, DropScope::FromZeros);
         // This fails only when the runtime shuts down, and then no reply is sent.
         let _ = done.await;
     }
@@ -262,7 +349,7 @@ impl<C: Cluster> KernelPages<C> {
             if !open_inode.state.lock().tail.has_zeros_below(end) {
                 return None;
             }
-            let (dropped, done) = spawn_drop::<C>(open_inode, lock, page_cache, end, DropScope::OnePage);
+            let (dropped, done) = self.spawn_drop(open_inode, lock, page_cache, end, DropScope::OnePage);
             dropped.await.ok().map(|()| done)
         };
         if let Ok(Some(done)) = tokio::time::timeout(WRITTEN_TIMEOUT, page_drop).await {
@@ -344,37 +431,23 @@ impl<C: Cluster> KernelPages<C> {
     }
 }
 
-/// Drops all pages of `open_inode`, preferably when no request is in flight whose reply may have a smaller
-/// size. This runs on the thread of the drop, so that few requests can begin between the check and the drop.
-fn expire<C: Cluster>(open_inode: &OpenInode<C>, page_cache: &dyn PageCache) {
-    let mut due = Instant::now();
-    loop {
-        let is_idle = !page_cache.has_unread_requests() && Arc::strong_count(&open_inode.size_requests) == 1;
-        let mut state = open_inode.state.lock();
-        if state.tail.is_shrinking(Instant::now()) {
-            due = Instant::now();
-        } else if is_idle || due.elapsed() >= SHRINKING_TIME {
-            state.pages_expire = false;
-            state.extents.clear();
-            break;
-        }
-        drop(state);
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    page_cache.drop_from(open_inode.inode, 0);
+fn newest_size<C: Cluster>(open_inode: &OpenInode<C>) -> u64 {
+    open_inode.attributes().map_or(0, |file| file.size)
 }
 
 /// Tells the kernel that `open_inode` has at least `size` bytes, unless it has been truncated since. No page
 /// may have zeros below that size.
-fn extend<C: Cluster>(open_inode: &OpenInode<C>, page_cache: &dyn PageCache, size: u64) {
-    let current = || open_inode.attributes().map_or(0, |file| file.size);
-    let size = size.min(current());
+fn extend<C: Cluster>(open_inode: &OpenInode<C>, page_cache: &dyn PageCache, sizes: &KernelSizes, size: u64) {
+    let extending = Arc::clone(&open_inode.extensions);
+    let size = size.min(newest_size::<C>(open_inode));
     if size == 0 {
         return;
     }
+    sizes.raise(open_inode.inode, size);
     page_cache.extend(open_inode.inode, size);
+    drop(extending);
     // A truncation on this mount may have overtaken the extension. The drop makes the kernel query the size.
-    let current = current();
+    let current = newest_size::<C>(open_inode);
     if current < size {
         page_cache.drop_from(open_inode.inode, current);
     }
@@ -389,47 +462,45 @@ enum DropScope {
     OnePage,
 }
 
-/// Drops pages of `open_inode`, and waits for readers that may still copy from them. With
-/// `DropScope::FromZeros`, ends the drop and records `size` as reported under one lock, so no other size can
-/// be reported between those two steps. Runs to completion on a thread that may wait for the kernel, even if
-/// no caller waits any more. Returns a receiver that resolves when the pages are dropped, and the handle of
-/// the whole task.
-fn spawn_drop<C: Cluster>(
-    open_inode: &OpenInode<C>,
-    lock: OwnedMutexGuard<()>,
-    page_cache: Arc<dyn PageCache>,
-    size: u64,
-    scope: DropScope,
-) -> (oneshot::Receiver<()>, Blocking<()>) {
-    let open_inode = Arc::clone(open_inode);
-    let (dropped, is_dropped) = oneshot::channel();
-    let done = quorumfs_runtime::blocking(move || {
-        let (from, readers) = {
-            let mut state = open_inode.state.lock();
-            let newest = state.size().max(size);
-            (
-                state.tail.begin_drop(newest),
-                state.tail.take_readers(Instant::now()),
-            )
-        };
-        match scope {
-            DropScope::FromZeros => page_cache.drop_from(open_inode.inode, from),
-            DropScope::OnePage => page_cache.drop_range(open_inode.inode, from..from + 1),
-        }
-        // The caller may have timed out.
-        let _ = dropped.send(());
-        page_cache.wait_for_readers(&readers);
-        if scope == DropScope::FromZeros {
-            extend::<C>(&open_inode, &*page_cache, size);
-        }
-        {
-            let mut state = open_inode.state.lock();
-            state.tail.end_drop(Instant::now());
-            if scope == DropScope::FromZeros {
-                state.tail.report(size);
+impl<C: Cluster> KernelPages<C> {
+    /// Drops pages of `open_inode`, and waits for readers that may still copy from them. With
+    /// `DropScope::FromZeros`, records `size` as reported before the drop ends. Runs to completion on a
+    /// thread that may wait for the kernel, even if no caller waits any more. Returns a receiver that
+    /// resolves when the pages are dropped, and the handle of the whole task.
+    fn spawn_drop(
+        &self,
+        open_inode: &OpenInode<C>,
+        lock: OwnedMutexGuard<()>,
+        page_cache: Arc<dyn PageCache>,
+        size: u64,
+        scope: DropScope,
+    ) -> (oneshot::Receiver<()>, Blocking<()>) {
+        let open_inode = Arc::clone(open_inode);
+        let sizes = Arc::clone(self.sizes());
+        let (dropped, is_dropped) = oneshot::channel();
+        let done = quorumfs_runtime::blocking(move || {
+            let (from, readers) = {
+                let mut state = open_inode.state.lock();
+                let newest = state.size().max(size);
+                (
+                    state.tail.begin_drop(newest),
+                    state.tail.take_readers(Instant::now()),
+                )
+            };
+            match scope {
+                DropScope::FromZeros => page_cache.drop_from(open_inode.inode, from),
+                DropScope::OnePage => page_cache.drop_range(open_inode.inode, from..from + 1),
             }
-        }
-        drop(lock);
-    });
-    (is_dropped, done)
+            // The caller may have timed out.
+            let _ = dropped.send(());
+            page_cache.wait_for_readers(&readers);
+            if scope == DropScope::FromZeros {
+                open_inode.state.lock().tail.report(size);
+                extend::<C>(&open_inode, &*page_cache, &sizes, size);
+            }
+            open_inode.state.lock().tail.end_drop(Instant::now());
+            drop(lock);
+        });
+        (is_dropped, done)
+    }
 }

@@ -40,6 +40,7 @@ use crate::handles::{InodeState, OpenFile, SharedInode};
 use crate::kernel::interrupt::{check_interrupted, interruptible};
 use crate::metadata::Metadata;
 use crate::mount::Mount;
+use crate::pages::KernelPages;
 use crate::readahead::{Budget, FETCH_BYTES, Observation, Pattern, ReadaheadLimits};
 use crate::state::buffer::{self, DirtyPart, Scope};
 use crate::write_back::WriteBack;
@@ -57,7 +58,7 @@ const READ_RETRY_MS: u64 = 50;
 /// the next query.
 const OUTDATED_LOOKUPS_MAX: u32 = 3;
 
-/// Maximum number of retries of a short read because the file has grown meanwhile.
+/// Maximum number of retries of a short read because the size of the file has changed meanwhile.
 const GROWTH_RETRIES_MAX: u32 = 100;
 
 /// Maximum number of attempts of a read whose data keeps moving to other chunks.
@@ -96,6 +97,7 @@ pub(crate) struct Reads<C: Cluster> {
     write_back: Arc<WriteBack<C>>,
     committer: Arc<Committer<C>>,
     metadata: Arc<Metadata<C>>,
+    pages: Arc<KernelPages<C>>,
     readahead_permits: Semaphore,
     /// Locked after the readahead state of a handle.
     readahead_budget: Mutex<Budget>,
@@ -107,11 +109,13 @@ impl<C: Cluster> Reads<C> {
         write_back: Arc<WriteBack<C>>,
         committer: Arc<Committer<C>>,
         metadata: Arc<Metadata<C>>,
+        pages: Arc<KernelPages<C>>,
     ) -> Self {
         Reads {
             write_back,
             committer,
             metadata,
+            pages,
             readahead_permits: Semaphore::new(READAHEAD_FETCHES_MAX),
             readahead_budget: Mutex::new(Budget::of_cache(mount.options.cache_bytes)),
             mount,
@@ -140,7 +144,7 @@ impl<C: Cluster> Reads<C> {
             file.open_inode.update_attributes(&newest);
         }
         let mut retries = Retries::default();
-        let mut growth_retries = 0;
+        let (mut growth_retries, mut shrinks, mut can_shrink) = (0, 0, true);
         loop {
             let view = self.view(&file.open_inode, range.clone()).await?;
             let end = view.range.end;
@@ -166,22 +170,28 @@ impl<C: Cluster> Reads<C> {
             };
             match assembled {
                 Ok(bytes) if end < range.end => {
-                    let mut state = file.open_inode.state.lock();
-                    // A larger size may have been reported, and its reader would take the missing bytes for
-                    // zeros.
-                    if state.size() > end && growth_retries < GROWTH_RETRIES_MAX {
-                        growth_retries += 1;
-                        continue;
-                    }
-                    if !file.flags.append {
-                        state.tail.record_short_read(end, order);
-                        state.tail.record_reader(reader, Instant::now());
-                        if !is_direct {
-                            state.tail.record_end(offset + bytes.len() as u64, Instant::now());
+                    {
+                        let mut state = file.open_inode.state.lock();
+                        // A larger size may have been reported, and its reader would take the missing bytes
+                        // for zeros.
+                        if state.size() > end && growth_retries < GROWTH_RETRIES_MAX {
+                            growth_retries += 1;
+                            continue;
+                        }
+                        if !(can_shrink
+                            && state.has_cached_reads
+                            && self.pages.may_exceed(file.open_inode.inode, state.size()))
+                        {
+                            if !file.flags.append {
+                                state.tail.record_short_read(end, order);
+                                state.tail.record_reader(reader, Instant::now());
+                            }
+                            return Ok(bytes);
                         }
                     }
-
-                    return Ok(bytes);
+                    shrinks += 1;
+                    can_shrink = Box::pin(self.pages.shrink(&file.open_inode, reader)).await
+                        && shrinks < GROWTH_RETRIES_MAX;
                 }
                 Err(FsError::Stale) => {
                     self.mount.leases.extents.forget(file.open_inode.inode);

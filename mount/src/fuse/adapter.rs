@@ -34,6 +34,8 @@ use super::payloads::{Payload, WaitingPayloads};
 use super::places::Places;
 use super::replies::View;
 use super::rollbacks::Rollbacks;
+use super::size_probe::ProbeThreads;
+use super::small_offsets::SmallOffsets;
 use crate::errno::errno;
 use crate::options::Access;
 use crate::statistics::{Statistics, Verb};
@@ -87,6 +89,8 @@ pub struct FuseAdapter<C: Cluster> {
     pub(super) payloads: WaitingPayloads,
     pub(super) appends: Arc<AppendOrder>,
     pub(super) rollbacks: Arc<Rollbacks>,
+    pub(super) probe_threads: Arc<ProbeThreads>,
+    pub(super) small_offsets: Arc<SmallOffsets>,
     /// Whether sync(2) commits this mount.
     pub(crate) has_sync_listener: Arc<AtomicBool>,
 }
@@ -209,6 +213,8 @@ impl<C: Cluster> FuseAdapter<C> {
             payloads: WaitingPayloads::new(),
             appends: Arc::default(),
             rollbacks: Arc::default(),
+            probe_threads: Arc::default(),
+            small_offsets: Arc::default(),
             has_sync_listener: Arc::default(),
         }
     }

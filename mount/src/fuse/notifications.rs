@@ -10,16 +10,17 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::ops::Range;
-use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::ffi::OsStrExt as _;
 
 use fuser::{INodeNo, Notifier};
 use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use quorumfs_proto::InodeNumber;
+use quorumfs_runtime::processes;
 
 use super::inode_map::InodeMap;
 use super::readers;
+use super::size_probe::SizeProbe;
 use quorumfs_fs::{PageCache, Reader};
 
 /// Notification codes from linux/fuse.h.
@@ -37,6 +38,7 @@ pub(super) struct Notifications {
     pub(super) notifier: Notifier,
     pub(super) device: File,
     pub(super) inodes: InodeMap,
+    pub(super) probe: SizeProbe,
 }
 
 impl Notifications {
@@ -103,9 +105,12 @@ impl PageCache for Notifications {
         readers::wait_for_readers(readers);
     }
 
-    fn has_unread_requests(&self) -> bool {
-        let mut device = [PollFd::new(self.device.as_fd(), PollFlags::POLLIN)];
-        poll(&mut device, PollTimeout::ZERO) == Ok(1)
+    fn shrink(&self, inode: InodeNumber, user: Reader, wanted: &dyn Fn() -> u64) -> Option<u64> {
+        self.probe.shrink(self.inodes.to_kernel(inode), user.0, wanted)
+    }
+
+    fn may_map(&self, inode: InodeNumber, process: u32) -> bool {
+        processes::may_share_mapping(process, self.probe.device, self.inodes.to_kernel(inode).0)
     }
 
     /// FUSE has no message for this. FUSE_NOTIFY_STORE raises the size first, and then copies its data into

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use tokio::sync::oneshot;
 
 use super::adapter::{AdapterSlot, Capabilities, FuseAdapter};
 use super::notifications::Notifications;
+use super::size_probe::SizeProbe;
 use super::waiting;
 use crate::options::Access;
 use quorumfs_fs::Cluster;
@@ -66,7 +68,11 @@ impl<C: Cluster> KernelSession<C> {
 
     /// Starts fuser's threads. The returned receiver resolves when the kernel has released the mount, with an
     /// error unless that was an unmount. If this function fails, nothing serves the mount.
-    pub fn serve(self, adapter: FuseAdapter<C>) -> io::Result<oneshot::Receiver<io::Result<()>>> {
+    pub fn serve(
+        self,
+        adapter: FuseAdapter<C>,
+        (mount_point, connection): (PathBuf, u32),
+    ) -> io::Result<oneshot::Receiver<io::Result<()>>> {
         let KernelSession {
             session,
             adapter: slot,
@@ -78,6 +84,11 @@ impl<C: Cluster> KernelSession<C> {
             notifier: session.notifier(),
             device: device.into(),
             inodes: adapter.view.inodes,
+            probe: SizeProbe {
+                mount_point,
+                device: connection,
+                threads: Arc::clone(&adapter.probe_threads),
+            },
         });
         let (sender, ended) = oneshot::channel();
         std::thread::Builder::new()

@@ -8,8 +8,8 @@
 
 use std::time::Duration;
 
-use fuser::{INodeNo, ReplyStatfs, Request};
-use quorumfs_fs::Cluster;
+use fuser::{Errno, INodeNo, ReplyStatfs, Request};
+use quorumfs_fs::{Cluster, Reader};
 use quorumfs_proto::{Attributes, FsError};
 
 use super::adapter::{FuseAdapter, Refuse};
@@ -31,6 +31,13 @@ impl<C: Cluster> FuseAdapter<C> {
     ) {
         let is_root = inode == INodeNo::ROOT;
         let thread = request.pid();
+        if self.probe_threads.lock().contains(&thread) {
+            let file = self.cluster_inode(inode).ok();
+            return match file.and_then(|file| self.filesystem.pages().present_shrunk(file)) {
+                Some(attributes) => respond(&self.view, reply, &attributes, Duration::ZERO),
+                None => reply.refuse(Errno::EAGAIN),
+            };
+        }
         let call = (Verb::GetAttributes, request, inode, reply);
         let inode = self.cluster_inode(inode);
         let root = is_root.then(|| self.view.root.clone());
@@ -40,7 +47,11 @@ impl<C: Cluster> FuseAdapter<C> {
             move |fs| async move {
                 match root {
                     Some(root) => unless_umount_waits(thread, Box::pin(root.attributes(&fs, thread))).await,
-                    None => fs.attributes(inode?, None).await.map(Answer::Current),
+                    None => {
+                        let attributes = fs.attributes(inode?, None).await?;
+                        fs.pages().prepare_smaller_size(&attributes, Reader(thread)).await;
+                        Ok(Answer::Current(attributes))
+                    }
                 }
             },
             move |reply, answer| match answer {

@@ -121,7 +121,7 @@ fn mount_for(
     let (mounted, device) = point.mount("test", flags, access).unwrap();
     let ended = KernelSession::open(device, access)
         .unwrap()
-        .serve(adapter)
+        .serve(adapter, mounted.location())
         .unwrap();
     mounted.raise_read_ahead().unwrap();
     let (watchdog, called_off) = mpsc::channel();

@@ -248,7 +248,7 @@ impl Startup<'_> {
             *access_time.lock() = AccessTime::Strict;
         }
         let ended = session
-            .serve(connected.adapter)
+            .serve(connected.adapter, mounted.location())
             .context("cannot serve the mount")?;
         let following = mounted.clone().follow_remounts(access_time);
         quorumfs_runtime::spawn(following.inspect_err(|error| {

@@ -3,10 +3,11 @@
 //! Invariants:
 //! - A name or an argument that is not UTF-8 hides no process. The kernel may truncate a name in the middle
 //!   of a character, so such bytes are replaced.
-//! - Only [`arguments`] and [`stat`] need the lock of the address space, which a process can hold while it
-//!   waits for a mount. The other functions cannot hang.
+//! - Only [`arguments`], [`stat`] and [`may_share_mapping`] need the lock of the address space, which a
+//!   process can hold while it waits for a mount. The other functions cannot hang.
 
 use std::fmt::Display;
+use std::io::Read as _;
 use std::{fs, io};
 
 use procfs_core::FromRead;
@@ -46,6 +47,28 @@ pub fn cpu_ns(id: impl Display) -> Option<u64> {
     parse(id, "schedstat").map(|times: Schedstat| times.sum_exec_runtime)
 }
 
+/// Whether a process may have a shared mapping of the `inode` on the anonymous `device`. The process 0 stands
+/// for a hidden one.
+pub fn may_share_mapping(id: u32, device: u32, inode: u64) -> bool {
+    let file = format!(" 00:{device:02x} {inode} ");
+    let is_shared = |line: &str| line.split(' ').nth(1).is_some_and(|mode| mode.ends_with('s'));
+    match fs::read(format!("/proc/{id}/maps")) {
+        Ok(maps) => String::from_utf8_lossy(&maps)
+            .lines()
+            .any(|line| line.contains(&file) && is_shared(line)),
+        Err(error) => id == 0 || error.kind() != io::ErrorKind::NotFound,
+    }
+}
+
+/// Whether a thread is known to run a 32-bit program.
+pub fn is_32_bit(id: u32) -> bool {
+    // The vector begins with a small number, and a value that is not 0. Both have the size of a pointer.
+    let mut first = [0; 8];
+    let read =
+        fs::File::open(format!("/proc/{id}/auxv")).and_then(|mut vector| vector.read_exact(&mut first));
+    read.is_ok() && u64::from_ne_bytes(first) > u32::MAX.into()
+}
+
 fn parse<T: FromRead>(id: impl Display, file: &str) -> Option<T> {
     T::from_read(text(id, file)?.as_bytes()).ok()
 }
@@ -58,7 +81,6 @@ fn text(id: impl Display, file: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use std::ffi::OsStr;
-    use std::io::Read as _;
     use std::os::unix::ffi::OsStrExt as _;
     use std::process::{Command, Stdio};
 

@@ -189,7 +189,7 @@ impl Mounts {
         let is_excused = match outcome {
             Ok(()) => true,
             Err(FsError::NoSpace) => self.had_full_disks.load(Relaxed),
-            Err(FsError::Io) if judge::was_overtaken(risk) => true,
+            Err(FsError::Io) if judge::was_overtaken(risk) && !program.needs_session() => true,
             Err(FsError::Io | FsError::Stale) => {
                 (risk.may_be_evicted() && !mount.is_strict() && program.may_be_rejected())
                     || (risk.may_be_evicted() && program.may_conflict() && outcome == Err(FsError::Io))

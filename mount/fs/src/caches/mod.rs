@@ -5,6 +5,7 @@ pub(crate) mod chunk_cache;
 pub mod extent_cache;
 pub(crate) mod extras;
 pub(crate) mod file_extents;
+pub(crate) mod kernel_sizes;
 pub(crate) mod known_names;
 pub(crate) mod lease_view;
 pub(crate) mod page_tail;

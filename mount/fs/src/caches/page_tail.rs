@@ -27,9 +27,6 @@ use std::time::{Duration, Instant};
 /// for 1 MiB of source memory that must first be paged in.
 const WRITE_COPY_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Time within which a caller has handled a reply, even on a busy machine.
-pub const SHRINKING_TIME: Duration = Duration::from_millis(50);
-
 /// The smallest page size.
 pub const PAGE_BYTES: u64 = 4096;
 
@@ -69,8 +66,6 @@ pub struct PageTail {
     /// The time of the last drop.
     dropped_at: Option<Instant>,
     reported_size: Option<u64>,
-    /// The time of the last reply that reduces the size.
-    shrunk_at: Option<Instant>,
 }
 
 impl PageTail {
@@ -83,22 +78,6 @@ impl PageTail {
     pub fn record_short_read(&mut self, end: u64, order: Order) {
         self.record_kept(end);
         self.newest_short = self.newest_short.max(order);
-    }
-
-    /// Records a reply that shows the kernel an end of the file at `end`. Returns whether that reduces the
-    /// kernel's size.
-    pub fn record_end(&mut self, end: u64, now: Instant) -> bool {
-        let shrinks = self.reported_size.is_some_and(|reported| end < reported);
-        if shrinks {
-            self.shrunk_at = Some(now);
-        }
-        shrinks
-    }
-
-    /// Whether the kernel may still be handling a reply with a smaller size, which a drop would make it
-    /// ignore.
-    pub fn is_shrinking(&self, now: Instant) -> bool {
-        self.shrunk_at.is_some_and(|at| now < at + SHRINKING_TIME)
     }
 
     /// Records that `reader` receives a short read at `now`.
@@ -168,18 +147,6 @@ impl PageTail {
         }
         self.report(size);
         true
-    }
-
-    /// Reports `size` without a drop if the file is shrinking, which reveals no further page. Returns whether
-    /// it has done so.
-    #[must_use]
-    pub fn report_if_shrinking(&mut self, size: u64, now: Instant) -> bool {
-        let is_shrinking =
-            self.record_end(size, now) || (self.is_shrinking(now) && self.reported_size == Some(size));
-        if is_shrinking {
-            self.report(size);
-        }
-        is_shrinking
     }
 
     /// Reports `size` in a reply that cannot wait.

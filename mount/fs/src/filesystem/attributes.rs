@@ -1,8 +1,6 @@
 //! Attributes, extended attributes and quotas. A change of attributes is ordered after the earlier writes to
 //! its file.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use quorumfs_proto::command::{AttributeChanges, Privileges, SetTime, Target, XattrMode};
 use quorumfs_proto::name::CAPABILITY;
@@ -13,12 +11,12 @@ use quorumfs_proto::{
 };
 
 use super::Filesystem;
-use crate::Cluster;
 use crate::handles::{Handle, WriteKind};
 use crate::metadata::quota::FreeSpace;
 use crate::prefetch::Kind;
 use crate::state::queue::Deferral;
 use crate::write::send::{Requester, entry_of};
+use crate::{Cluster, Durability};
 
 const SET_GROUP_ID: u16 = 0o2000;
 const GROUP_EXECUTE: u16 = 0o0010;
@@ -30,11 +28,6 @@ impl<C: Cluster> Filesystem<C> {
         inode: InodeNumber,
         _handle: Option<Handle>,
     ) -> Result<Attributes, FsError> {
-        let _request = self
-            .mount
-            .open
-            .find(inode)
-            .map(|file| Arc::clone(&file.size_requests));
         let attributes = self.metadata.attributes(inode).await?;
         Ok(self.pages.present(attributes).await)
     }
@@ -71,8 +64,10 @@ impl<C: Cluster> Filesystem<C> {
             _ => Kind::FileLeases,
         };
         self.metadata.prefetcher.before_change(lease, inode).await;
+        // The kernel sends `open(O_TRUNC)` like truncate(2), without a handle, after the open.
         if handle.is_none()
-            && only_empties(&changes)
+            && changes.size == Some(0)
+            && only_resizes(&changes)
             && !began.has_ended()
             && let Some(open_inode) = self.mount.open.find(inode)
             && let Some(committed) = self
@@ -82,6 +77,17 @@ impl<C: Cluster> Filesystem<C> {
             return Ok(self.pages.present_resized(committed));
         }
         self.write_back.queue_rewrite(inode);
+        // journald sets the length that its file already has after each entry, to wake the readers.
+        if let Some(file) = file.as_ref().map(|file| &file.open_inode)
+            && changes.size == Some(file.size())
+            && only_resizes(&changes)
+            && self.mount.options.durability == Durability::Fsync
+            && !self.mount.open.failures.contains(inode)
+            && let Some(touched) = self.defer_touch(file, changes.privileges.unwrap_or(Privileges::Keep))
+            && changes.size == Some(touched.size)
+        {
+            return Ok(self.pages.present_resized(touched));
+        }
         let empties = changes.size == Some(0);
         let resizes = changes.size.is_some();
         let set = Operation::SetAttributes {
@@ -342,13 +348,12 @@ impl<C: Cluster> Filesystem<C> {
     }
 }
 
-/// Whether `changes` may stem from `open(O_TRUNC)`. The kernel sends that like truncate(2), without a handle,
-/// after the open.
-fn only_empties(changes: &AttributeChanges) -> bool {
+/// Whether `changes` are those of a plain truncation.
+fn only_resizes(changes: &AttributeChanges) -> bool {
     matches!(
         changes,
         AttributeChanges {
-            size: Some(0),
+            size: Some(_),
             mode: None,
             uid: None,
             gid: None,

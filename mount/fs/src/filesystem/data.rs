@@ -12,23 +12,23 @@
 //! Futures that contact the cluster are boxed, because moving them would take longer than a buffered write.
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use quorumfs_proto::command::{AttributeChanges, FileRange, Privileges, SetTime, Target};
 use quorumfs_proto::limits::{CHUNK_BYTES_MAX, EXTENTS_REPLY_MAX, FILE_BYTES_MAX, INLINE_BYTES_MAX};
-use quorumfs_proto::{FsError, InodeNumber, Operation, OperationResult, Query, Reply};
+use quorumfs_proto::{Attributes, FsError, InodeNumber, Operation, OperationResult, Query, Reply};
 
 use super::Filesystem;
 use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::caches::page_tail::{Order, PageWrite, Reader};
-use crate::handles::{Handle, OpenFile, WriteKind};
+use crate::handles::{Handle, InodeState, OpenFile, WriteKind};
 use crate::kernel::open_flags::{AccessTime, OpenFlags};
 use crate::read::seek::{Sought, find};
 use crate::readahead::ReadaheadLimits;
 use crate::state::buffer::Scope;
 use crate::state::queue::Deferral;
+use crate::state::space::Space;
 use crate::write::send::Requester;
 use crate::{Cluster, Durability, OpenInode, Put, Synchronous};
 
@@ -89,13 +89,7 @@ impl<C: Cluster> Filesystem<C> {
         if !file.flags.read {
             return Err(FsError::NotPermitted);
         }
-        let rule = file.flags.access_time;
-        if self.mount.options.access_times && rule != AccessTime::Never && !file.open_inode.inode.is_past() {
-            self.mount
-                .access_times
-                .note_read(&file.open_inode, rule, self.mount.cluster.now());
-        }
-        let _request = Arc::clone(&file.open_inode.size_requests);
+        self.note_access(&file.open_inode, file.flags.access_time);
         let bytes = self
             .reads
             .read_current(
@@ -111,6 +105,14 @@ impl<C: Cluster> Filesystem<C> {
             self.pages.expire_unleased(&file.open_inode);
         }
         bytes
+    }
+
+    pub(super) fn note_access(&self, file: &OpenInode<C>, rule: AccessTime) {
+        if self.mount.options.access_times && rule != AccessTime::Never && !file.inode.is_past() {
+            self.mount
+                .access_times
+                .note_read(file, rule, self.mount.cluster.now());
+        }
     }
 
     /// Records that the next read through `handle` fills the kernel's page cache. Even a handle with O_DIRECT
@@ -225,8 +227,9 @@ impl<C: Cluster> Filesystem<C> {
             )
             .await;
         }
-        self.prepare_reply(&file, position, offset + u64::from(length), order)
-            .await;
+        let end = offset + u64::from(length);
+        self.mount.open.kernel_sizes.raise(file.open_inode.inode, end);
+        self.prepare_reply(&file, position, end, order).await;
         if matches!(position, WritePosition::End { .. }) {
             file.open_inode.append_replied();
         }
@@ -339,7 +342,11 @@ impl<C: Cluster> Filesystem<C> {
         }
         let open_inode = &file.open_inode;
         let end = range.end()?;
-        if !how.clears && !how.extends && self.defer_announcement(open_inode, range, privileges).await? {
+        if !how.clears
+            && self
+                .defer_announcement(open_inode, range, how, privileges)
+                .await?
+        {
             return Ok(());
         }
         let mut offset = range.offset;
@@ -362,22 +369,34 @@ impl<C: Cluster> Filesystem<C> {
         Ok(())
     }
 
-    /// Defers FALLOC_FL_KEEP_SIZE beyond the end of a new file, if `range` fits. It reserves nothing there,
-    /// so only the attributes change.
+    /// Defers an allocation that neither extends the file nor finds a hole in it, if `range` fits. It
+    /// reserves nothing, so only the attributes change.
     async fn defer_announcement(
         &self,
         file: &OpenInode<C>,
         range: FileRange,
+        how: Allocation,
         privileges: Privileges,
     ) -> Result<bool, FsError> {
-        let is_blank = || {
-            self.write_back
-                .blank_file(&self.mount.leases.lock().queue, file.inode)
-                .is_some()
+        let end = range.end()?;
+        let is_idle = |state: &InodeState<Put<C>>| {
+            let inside = range.offset..end.min(state.size());
+            (!how.extends || end <= state.size()) && (inside.is_empty() || state.is_allocated(inside))
         };
-        if self.mount.options.durability != Durability::Fsync || range.offset < file.size() || !is_blank() {
-            return Ok(false);
-        }
+        let beyond_bytes = end.saturating_sub(file.size().max(range.offset));
+        // Wherever space is ample, that much can be buffered without asking.
+        let surely_fits = beyond_bytes <= u64::from(CHUNK_BYTES_MAX)
+            && self.write_back.space_for(file.inode) == Space::Ample;
+        Ok(self.mount.options.durability == Durability::Fsync
+            && is_idle(&file.state.lock())
+            && (surely_fits || beyond_bytes <= self.free_space(file.inode).await?.available_bytes)
+            && self.defer_touch(file, privileges).is_some()
+            && is_idle(&file.state.lock()))
+    }
+
+    /// Defers what a call does that changes neither the data nor the size of `file`, and returns the new
+    /// attributes. They show whether the caller has judged by an outdated size.
+    pub(super) fn defer_touch(&self, file: &OpenInode<C>, privileges: Privileges) -> Option<Attributes> {
         let changes = AttributeChanges {
             mtime: Some(SetTime::Now),
             privileges: Some(privileges),
@@ -387,8 +406,8 @@ impl<C: Cluster> Filesystem<C> {
             inode: Target::Inode(file.inode),
             changes,
         };
-        Ok(range.length <= self.free_space(file.inode).await?.available_bytes
-            && self.write_back.defer(&touch, &[], Deferral::IfAllowed).is_some())
+        self.write_back.defer(&touch, &[], Deferral::IfAllowed)?;
+        file.attributes()
     }
 
     /// Implements copy_file_range(2) by sharing chunks, without moving data. The range is clipped to the end

@@ -92,6 +92,10 @@ impl<C: Cluster> Filesystem<C> {
             .open_acquired(&open_inode, flags)
             .await
             .inspect_err(|_| self.mount.open.release(&open_inode))?;
+        if drop_id.is_none() && flags.read && open_inode.size() > 0 {
+            // The kernel keeps its pages, and does not report the reads that they serve.
+            self.note_access(&open_inode, flags.access_time);
+        }
         let opened = self.opened(open_inode, flags, drop_id);
         self.metadata
             .prefetcher
@@ -350,6 +354,10 @@ impl<C: Cluster> Filesystem<C> {
             .open
             .page_versions
             .none_before(attributes.inode, attributes.content_version);
+        self.mount
+            .open
+            .kernel_sizes
+            .raise(attributes.inode, attributes.size);
         self.opened(open_inode, flags, None)
     }
 

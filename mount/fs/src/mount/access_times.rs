@@ -97,7 +97,12 @@ impl AccessTimes {
 /// Whether a read at `now` updates atime.
 fn counts(attributes: &Attributes, now: Timestamp) -> bool {
     let changed = attributes.mtime.max(attributes.ctime);
-    attributes.atime <= changed || now.seconds - attributes.atime.seconds >= COUNTS_AFTER_S
+    attributes.atime <= changed || is_outdated(attributes.atime, now)
+}
+
+/// Whether a read at `now` updates this `atime` even if the file has not changed.
+pub(crate) fn is_outdated(atime: Timestamp, now: Timestamp) -> bool {
+    now.seconds.saturating_sub(atime.seconds) >= COUNTS_AFTER_S
 }
 
 #[cfg(test)]

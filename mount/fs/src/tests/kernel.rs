@@ -279,6 +279,15 @@ impl PageCache for RecordedCalls {
     fn extend(&self, _inode: InodeNumber, size: u64) {
         self.0.lock().push(format!("extend to {size}"));
     }
+
+    fn shrink(&self, _inode: InodeNumber, _user: Reader, wanted: &dyn Fn() -> u64) -> Option<u64> {
+        self.0.lock().push(format!("shrink to {}", wanted()));
+        Some(wanted())
+    }
+
+    fn may_map(&self, _inode: InodeNumber, _process: u32) -> bool {
+        false
+    }
 }
 
 #[tokio::test]

@@ -146,3 +146,25 @@ async fn write_awaiting_space_spares_newer_data() {
     assert_eq!(contents(&other, "file").await, b"fresh");
     assert_eq!(saved(&other, "file").await.size, 5);
 }
+
+#[tokio::test]
+async fn lock_stays_until_its_data_has_found_space() {
+    let (cluster, one, other) = two_mounts();
+    let (file, handle) = create_with(&one, "file", b"old").await;
+    let second = other
+        .open(file, super::support::read_write())
+        .await
+        .unwrap()
+        .handle;
+    let wanted = super::locks::exclusive(quorumfs_proto::lock::LockOwner::Process(1));
+    one.locks().lock(handle, wanted, false).await.unwrap();
+    write(&one, handle, 0, b"new").await;
+    cluster.is_full.store(true, SeqCst);
+    let _or_no_space = one.locks().unlock(handle, wanted.owner, wanted.range).await;
+    let mut waiting = std::pin::pin!(other.locks().lock(second, wanted, true));
+    let early = tokio::time::timeout(std::time::Duration::from_millis(1_500), &mut waiting).await;
+    assert!(early.is_err(), "the lock has moved without its data");
+    cluster.is_full.store(false, SeqCst);
+    waiting.await.unwrap();
+    assert_eq!(contents(&other, "file").await, b"new");
+}

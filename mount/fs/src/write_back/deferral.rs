@@ -187,11 +187,7 @@ impl<C: Cluster> WriteBack<C> {
     /// Returns the open file `inode` if it has neither data nor locks, and its creation is still queued.
     /// Windows announces the length of each file that it copies. No application can rely on that being
     /// durable, because the file itself is not.
-    pub(crate) fn blank_file(
-        &self,
-        queue: &WriteBackQueue<OpenInode<C>>,
-        inode: InodeNumber,
-    ) -> Option<OpenInode<C>> {
+    fn blank_file(&self, queue: &WriteBackQueue<OpenInode<C>>, inode: InodeNumber) -> Option<OpenInode<C>> {
         let file = self.mount.open.find(inode)?;
         let is_blank = {
             let state = file.state.lock();
