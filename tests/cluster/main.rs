@@ -130,6 +130,7 @@ mod mount {
     mod plain_sync;
     mod posix_shell;
     mod programs;
+    mod programs_expect;
     mod removed_in_use;
     mod restarts;
     mod sessions;
