@@ -303,6 +303,7 @@ fn undo_and_the_nightly_backup_go_as_the_manual_says() {
     run(&block(SEMANTICS, "sync /mnt/shared"));
     // The status may report warnings.
     run(&block(SPACE, "df -h /mnt/shared").replace("quorumfs status", "quorumfs status || test $? = 1"));
+    run(&block(SPACE, "snapshot exclude camera"));
     run("mkdir projects/cache; echo secret >projects/credentials.env; mkdir .snapshots/leaked");
     run(&block(SNAPSHOTS, "snapshot exclude projects"));
     run(&block(SNAPSHOTS, "snapshot purge projects"));
