@@ -248,6 +248,13 @@ async fn p1_rejected_rewrite_destroys_nothing() {
     let (cluster, one, other) = two_mounts();
     let file = leased_file(&one).await;
     let source = another_file(&one, "source").await;
+    // Each owner would get an incident.
+    let same_owner = AttributeChanges {
+        uid: Some(one.attributes(file, None).await.unwrap().uid),
+        ..AttributeChanges::default()
+    };
+    one.set_attributes(source, None, same_owner).await.unwrap();
+    one.fsync_directory(ROOT).await.unwrap();
     assert!(rewrite(&one, file, b"superseded").await);
     let handle = open_empty(&one, file).await;
     support::write(&one, handle, 1, b"x").await;
