@@ -31,7 +31,6 @@ use quorumfs_wire::{ChunkStatus, GetChunkResponse};
 use tokio::time::timeout;
 use tracing::{debug, error, warn};
 
-use crate::snapshots::CLOSING_TIME_MAX;
 use quorumfs_content::ContentError;
 use quorumfs_metadata::{Failure, StorageFault, TokenId, View};
 use quorumfs_node_cluster::integrity::repair::Repair;
@@ -122,10 +121,7 @@ impl ReadPath {
         token: Option<TokenId>,
     ) -> Result<Result<Reply, FsError>, StorageFault> {
         if matches!(query, Query::Space) {
-            let mut recent = self.context.stamps.now();
-            recent.seconds -= CLOSING_TIME_MAX.as_secs().cast_signed();
-            let (capacity_bytes, available_bytes) =
-                self.space.usable_bytes(&view, view.departing_bytes(recent)?);
+            let (capacity_bytes, available_bytes) = self.space.usable_bytes(&view)?;
             return Ok(Ok(Reply::Space(Space {
                 capacity_bytes,
                 available_bytes,

@@ -13,6 +13,7 @@
 //! During a leader's first seconds, nodes that have not reported yet count as having space.
 
 mod demand;
+mod samples;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -39,6 +40,7 @@ use quorumfs_blocks::disk::DiskSpace;
 use quorumfs_blocks::disk::reserve::Reserve;
 use quorumfs_consensus::transport::{Peer, Purpose};
 use quorumfs_content::ContentOptions;
+use quorumfs_metadata::{StorageFault, View};
 use quorumfs_node_storage::{DiskState, DiskStatus};
 use quorumfs_planner::reports::{NodeSpace, QuorumSpace, Reports};
 use quorumfs_planner::space::{Claims, SpaceView};
@@ -46,6 +48,7 @@ use quorumfs_planner::spread::Spread;
 use quorumfs_planner::thresholds::{AMPLE_BYTES, FULL_BYTES, RESUME_BYTES};
 
 pub use self::demand::{Demand, Outlook, Waiter};
+use self::samples::{Sample, Samples};
 
 /// Interval at which the local disk is checked and peers are polled.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -75,6 +78,8 @@ pub struct SpaceMonitor {
     reclaimable_bytes: AtomicU64,
     recovery: Arc<Recovery>,
     own: Mutex<NodeSpace>,
+    /// No other lock is taken under this one.
+    samples: Mutex<Samples>,
     /// Bytes of data that this node has accepted as leader since its start.
     accepted_bytes: AtomicU64,
     /// Bytes of the reservations that this node has admitted as leader, and that are not decided yet. It is
@@ -108,6 +113,7 @@ impl SpaceMonitor {
             accepted_bytes: AtomicU64::new(0),
             reserving_bytes: Mutex::new(0),
             own,
+            samples: Mutex::default(),
             evaluation: Mutex::new(None),
             spread: Mutex::new(None),
             leading_since: Mutex::new(None),
@@ -127,6 +133,8 @@ impl SpaceMonitor {
     /// Measures the local disks, and polls the peers or the leader.
     async fn check(self: Arc<Self>, before: &mut Option<(u64, NodeSpace, u64)>) -> StepResult {
         self.check_own_disk();
+        let sample = self.sample();
+        self.samples.lock().push(sample);
         let now = (
             self.context.metadata.position().index,
             self.own(),
@@ -611,19 +619,34 @@ impl SpaceMonitor {
     }
 
     /// Like [`SpaceMonitor::cluster_bytes`], but also counts as free what writes would wait for: unprotected
-    /// snapshots, chunks that are not swept yet, and the `departing_bytes` of the deleted files in `view`.
-    pub fn usable_bytes(&self, view: &quorumfs_metadata::View, departing_bytes: u64) -> (u64, u64) {
-        let figures = self.figures();
-        let referenced_bytes = self.recovery.referenced_bytes_in(view).unwrap_or(u64::MAX);
-        let unswept_bytes = self
-            .view()
-            .present
-            .forecast
-            .stored_bytes
-            .saturating_sub(referenced_bytes);
-        let coming_bytes = self.judge(SpaceView::reclaimable_bytes) + unswept_bytes + departing_bytes;
-        let free_bytes = figures.available_bytes.saturating_add(coming_bytes);
-        (figures.capacity_bytes, figures.capacity_bytes.min(free_bytes))
+    /// snapshots, the deleted files in `view`, and chunks that are not swept yet.
+    pub fn usable_bytes(&self, view: &View) -> Result<(u64, u64), StorageFault> {
+        let (capacity_bytes, _) = self.cluster_bytes();
+        let now = self.sample();
+        let referenced_bytes = self.recovery.referenced_bytes_in(view);
+        let (recent_index, swept_bytes) = {
+            let samples = self.samples.lock();
+            (
+                samples.oldest_index().unwrap_or(now.index),
+                samples.free_after_sweep(now, referenced_bytes),
+            )
+        };
+        let capacity_bytes = capacity_bytes.max(swept_bytes.saturating_add(referenced_bytes.unwrap_or(0)));
+        let coming_bytes = self.judge(SpaceView::reclaimable_bytes) + view.departing_bytes(recent_index)?;
+        Ok((
+            capacity_bytes,
+            capacity_bytes.min(swept_bytes.saturating_add(coming_bytes)),
+        ))
+    }
+
+    fn sample(&self) -> Sample {
+        let forecast = self.view().present.forecast;
+        Sample {
+            at: Instant::now(),
+            index: self.context.metadata.position().index,
+            free_bytes: forecast.available_bytes(self.reserved_bytes()),
+            stored_bytes: forecast.stored_bytes,
+        }
     }
 
     /// Records how many bytes only unprotected snapshots retain.

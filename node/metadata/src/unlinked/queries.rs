@@ -1,7 +1,7 @@
 //! Queries that tell the leader which sessions to poll about which unlinked inodes, and whether anything can
 //! be freed. The protocol is described in `unlinked::apply`.
 
-use quorumfs_proto::{FileKind, InodeNumber, SessionId, Timestamp};
+use quorumfs_proto::{FileKind, InodeNumber, SessionId};
 
 use crate::command::UnlinkedReply;
 use crate::fault::{Failure, StorageFault};
@@ -195,8 +195,9 @@ impl View {
     }
 
     /// Estimates the bytes of the deleted files that are about to be freed. A file that a session holds
-    /// counts only if it was deleted after `recent`, because mounts hold even closed files for a moment.
-    pub fn departing_bytes(&self, recent: Timestamp) -> Result<u64, StorageFault> {
+    /// counts only if it was deleted after the log index `recent`, because mounts hold even closed files for
+    /// a moment.
+    pub fn departing_bytes(&self, recent: u64) -> Result<u64, StorageFault> {
         let mut bytes = 0;
         for row in self
             .layers
@@ -206,7 +207,7 @@ impl View {
             let (inode, unlinked) = row?;
             if unlinked.maker.is_none()
                 && let Some(file) = self.get::<Inodes>(&inode)?
-                && (unlinked.holds == 0 || file.attributes.ctime >= recent)
+                && (unlinked.holds == 0 || unlinked.since > recent)
             {
                 bytes += file.attributes.allocated_bytes;
             }
