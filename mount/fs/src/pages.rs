@@ -208,9 +208,15 @@ impl<C: Cluster> KernelPages<C> {
         let Some(page_cache) = self.page_cache.get().cloned() else {
             return;
         };
+        let writable = files.iter().filter(|file| file.flags.read && file.flags.write);
+        let mappable = BTreeSet::from_iter(writable.map(|file| file.open_inode.inode));
         let mut users = BTreeSet::new();
-        for file in files.iter().filter(|file| file.flags.read && file.flags.write) {
-            let processes = [file.flags.process].into_iter().chain(file.history.lock().locker);
+        for file in files
+            .iter()
+            .filter(|file| mappable.contains(&file.open_inode.inode))
+        {
+            let opener = file.flags.write.then_some(file.flags.process);
+            let processes = opener.into_iter().chain(file.history.lock().locker);
             users.extend(processes.map(|process| (file.open_inode.inode, process)));
         }
         if !users.is_empty() {

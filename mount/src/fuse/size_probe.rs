@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Once, mpsc};
 use std::time::{Duration, Instant};
 
 use fuser::INodeNo;
@@ -38,10 +38,15 @@ impl SizeProbe {
     /// Returns the kernel's size of `inode` once that is at most `wanted`, or `None` if the inode cannot be
     /// reached. `thread` is using the file. Blocks.
     pub(super) fn shrink(&self, inode: INodeNo, thread: u32, wanted: &dyn Fn() -> u64) -> Option<u64> {
-        let file = Arc::new(
-            self.by_handle(inode)
-                .or_else(|| self.by_descriptor(inode, thread))?,
-        );
+        let Some(file) = self
+            .by_handle(inode)
+            .or_else(|| self.by_descriptor(inode, thread))
+            .map(Arc::new)
+        else {
+            static WARNING: Once = Once::new();
+            WARNING.call_once(|| tracing::warn!(%inode, "cannot check the kernel's size of a truncated file, so a read may return zeros; give the mount process CAP_DAC_READ_SEARCH"));
+            return None;
+        };
         let (began, mut wait) = (Instant::now(), FIRST_WAIT);
         while began.elapsed() < PROBE_TIME_MAX {
             let size = stat(&file, AtFlags::STATX_DONT_SYNC)?.stx_size;

@@ -47,17 +47,13 @@ pub fn cpu_ns(id: impl Display) -> Option<u64> {
     parse(id, "schedstat").map(|times: Schedstat| times.sum_exec_runtime)
 }
 
-/// Whether a process may have a shared mapping of the `inode` on the anonymous `device`. The process 0 stands
-/// for a hidden one.
+/// Whether a process may have a shared mapping of the `inode` on the anonymous `device`. One that is hidden
+/// may, and one that has ended may have left it to a child.
 pub fn may_share_mapping(id: u32, device: u32, inode: u64) -> bool {
     let file = format!(" 00:{device:02x} {inode} ");
     let is_shared = |line: &str| line.split(' ').nth(1).is_some_and(|mode| mode.ends_with('s'));
-    match fs::read(format!("/proc/{id}/maps")) {
-        Ok(maps) => String::from_utf8_lossy(&maps)
-            .lines()
-            .any(|line| line.contains(&file) && is_shared(line)),
-        Err(error) => id == 0 || error.kind() != io::ErrorKind::NotFound,
-    }
+    let maps = text(id, "maps").unwrap_or_default();
+    maps.is_empty() || maps.lines().any(|line| line.contains(&file) && is_shared(line))
 }
 
 /// Whether a thread is known to run a 32-bit program.

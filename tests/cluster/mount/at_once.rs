@@ -19,6 +19,9 @@ use quorumfs_tests::{Cluster, Mount, Random, Sandbox, Stopwatch};
 
 const BYTES_MAX: u64 = 300_000;
 
+/// Reads once, and returns a violation if it finds one.
+type Reader<'a> = &'a (dyn Fn(&mut Random) -> Option<String> + Sync);
+
 fn race_time() -> Duration {
     let seconds = std::env::var("QUORUMFS_TEST_RACE_S").map_or(15, |text| text.parse().expect("seconds"));
     Duration::from_secs(seconds)
@@ -57,11 +60,7 @@ fn pause(random: &mut Random, most_ms: u64) {
 }
 
 /// Runs `change` again and again, and the `readers` meanwhile. Fails if one of them returns a violation.
-fn race(
-    random: &mut Random,
-    mut change: impl FnMut(&mut Random),
-    readers: &[&(dyn Fn(&mut Random) -> Option<String> + Sync)],
-) {
+fn race(random: &mut Random, mut change: impl FnMut(&mut Random), readers: &[Reader<'_>]) {
     let (is_over, reads, violations) = (AtomicBool::new(false), AtomicU64::new(0), Mutex::new(Vec::new()));
     scope(|threads| {
         let _end = Finally(|| is_over.store(true, SeqCst));
@@ -155,9 +154,12 @@ fn p5_growing_file_shows_its_bytes_in_every_way() {
             judge("a mapping", from, bytes.split_off(bytes.len().min(from as usize)))
         };
         race(&mut random, &mut append, &[&read, &send, &map]);
-        for _ in 0..2 {
+        for rereads in [false, true] {
             let from = size.load(SeqCst);
             append(&mut random);
+            if rereads {
+                sent(&held, 0);
+            }
             wait_for("sendfile alone delivers the append", HANG, || {
                 from + sent(&held, from).len() as u64 == size.load(SeqCst)
             });

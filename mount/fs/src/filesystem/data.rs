@@ -228,7 +228,10 @@ impl<C: Cluster> Filesystem<C> {
             .await;
         }
         let end = offset + u64::from(length);
-        self.mount.open.kernel_sizes.raise(file.open_inode.inode, end);
+        self.mount
+            .open
+            .kernel_sizes
+            .raise(file.open_inode.inode, end.max(file.open_inode.size()));
         self.prepare_reply(&file, position, end, order).await;
         if matches!(position, WritePosition::End { .. }) {
             file.open_inode.append_replied();

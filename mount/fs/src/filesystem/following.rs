@@ -26,14 +26,20 @@ impl<C: Cluster> Filesystem<C> {
         let mut due = BTreeSet::new();
         for (_, file) in self.mount.open.handles() {
             let open_inode = &file.open_inode;
-            let known = open_inode.state.lock().committed.clone();
+            let (known, reported_size) = {
+                let state = open_inode.state.lock();
+                (state.committed.clone(), state.tail.reported_size())
+            };
             let Some(known) = known.filter(|known| file.flags.read && !known.inode.is_past()) else {
                 continue;
             };
             if is_outdated(known.atime, now) {
                 self.note_access(open_inode, file.flags.access_time);
             }
-            if self.mount.leases.lease_on(&known).is_zero() && !self.is_writing(open_inode) {
+            // A read learns the size and takes a lease, but cannot tell the kernel.
+            let may_have_grown =
+                reported_size < Some(known.size) || self.mount.leases.lease_on(&known).is_zero();
+            if may_have_grown && !self.is_writing(open_inode) {
                 due.insert((known.inode.0 <= *last, known.inode.0));
             }
         }

@@ -82,17 +82,15 @@ async fn other_growth_is_durable() {
                 "written" => write(&one, handle, b"data").await,
                 _ => {}
             }
-            let size = if reserves {
+            resize(&one, file, handle, 8).await.unwrap();
+            if reserves {
+                // The file has a hole now.
                 reserve(&one, handle, 8).await.unwrap();
-                one.attributes(file, None).await.unwrap().size
-            } else {
-                resize(&one, file, handle, 8).await.unwrap();
-                8
-            };
+            }
             assert!(!has_entries(&one), "{reason}, {reserves}");
             cluster.evict(1).await;
             let found = find(&other, "d/new").await.map(|file| file.size);
-            assert_eq!(found, Ok(size), "{reason}, {reserves}");
+            assert_eq!(found, Ok(8), "{reason}, {reserves}");
         }
     }
 }
