@@ -190,3 +190,56 @@ fn p6_mount_follows_replaced_members() {
     assert_eq!(mount.read("alone"), Ok(vec![7; MIB]));
     mount.unmount();
 }
+
+#[test]
+fn p6_writes_outlast_a_stand_in_that_returns_just_in_time() {
+    let sandbox = stage("chains-return");
+    let cluster = Cluster::builder(&sandbox).nodes(5).start();
+    let lan = Lan::new(&cluster, 1);
+    lan.shape(100, 10);
+    let mut longest = Duration::ZERO;
+    for (round, away_ms) in (700..=1_400).step_by(50).enumerate() {
+        let is_over = Arc::new(AtomicBool::new(false));
+        let stop = Arc::clone(&is_over);
+        let job = lan.start(0, async move |mount| {
+            let write = async |writer| {
+                let mut longest = Duration::ZERO;
+                while !stop.load(Ordering::Relaxed) {
+                    let began = Instant::now();
+                    let path = format!("/{round}-{writer}");
+                    mount.create(&path, writer, MIB / 4).await.expect("write");
+                    longest = longest.max(began.elapsed());
+                    mount.remove(&path).await.expect("unlink");
+                    tokio::time::sleep(Duration::from_millis(150)).await;
+                }
+                longest
+            };
+            join_all((1..=WRITERS).map(write))
+                .await
+                .into_iter()
+                .max()
+                .expect("writers")
+        });
+        let slot = cluster.followers()[round % 4];
+        let others = cluster.slots().filter(|other| *other != slot);
+        let others = Vec::from_iter(
+            others
+                .map(|other| machine_of(&cluster, other))
+                .chain(lan.clients.clone()),
+        );
+        for (is_cut, first_ms) in [(true, 1_000), (false, away_ms)] {
+            sleep(Duration::from_millis(first_ms));
+            others
+                .iter()
+                .for_each(|other| set_cut(machine_of(&cluster, slot), *other, is_cut));
+        }
+        sleep(PAUSE_MAX);
+        is_over.store(true, Ordering::Relaxed);
+        let took = job.wait();
+        eprintln!("measured: away for {away_ms} ms, the longest write took {took:?}");
+        longest = longest.max(took);
+        // The mount avoids a stand-in that has failed.
+        sleep(Duration::from_secs(11));
+    }
+    assert!(longest <= PAUSE_MAX, "{longest:?}");
+}
