@@ -74,3 +74,37 @@ impl OwnerMap {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Encodes an ACL with entries for these users and this group.
+    fn acl(users: [u32; 2], group: u32) -> Bytes {
+        let none = u32::MAX;
+        let entries = [
+            (1, none),
+            (2, users[0]),
+            (2, users[1]),
+            (4, none),
+            (8, group),
+            (0x10, none),
+            (0x20, none),
+        ];
+        let words = entries
+            .into_iter()
+            .flat_map(|(tag, id): (u32, u32)| [tag | (6 << 16), id]);
+        [2].into_iter().chain(words).flat_map(u32::to_le_bytes).collect()
+    }
+
+    #[test]
+    fn ids_are_swapped_in_acls_only() {
+        let owner = Owner { uid: 2001, gid: 2100 };
+        let map = OwnerMap::new(owner, Some(1500), Some(1600));
+        let stored = acl([1800, 2001], 2100);
+        let shown = map.swap_in_xattr(Some(AclKind::Default), stored.clone());
+        assert_eq!(shown, acl([1500, 1800], 1600));
+        assert_eq!(map.swap_in_xattr(Some(AclKind::Default), shown), stored);
+        assert_eq!(map.swap_in_xattr(None, stored.clone()), stored);
+    }
+}

@@ -335,3 +335,18 @@ fn cluster_status(invitation: &NodeString, is_current: bool) -> anyhow::Result<S
         problems.join("; ")
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fixed_owner_is_shown_only_as_an_ordinary_user() {
+        let nobody = User::from_name("nobody").unwrap().unwrap();
+        let option = format!("local-owner={}:{}", nobody.uid, nobody.gid);
+        assert_eq!(local_owner(Some("nobody")).unwrap(), Some(option));
+        for name in ["root", "no such user"] {
+            assert!(local_owner(Some(name)).unwrap_err().to_string().contains(name));
+        }
+    }
+}
