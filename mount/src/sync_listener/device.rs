@@ -189,7 +189,15 @@ pub(super) fn attach_loop_device(path: &str) -> io::Result<File> {
 
 /// Returns the device number of the loop device `number`. It depends on the module's parameter `max_part`.
 fn device_number(number: libc::c_int) -> io::Result<libc::dev_t> {
-    let text = std::fs::read_to_string(format!("/sys/block/loop{number}/dev"))?;
+    // Such a container may lack /sys too.
+    let sysfs = detached_mount::mount(c"sysfs", &[])?;
+    let path = format!("block/loop{number}/dev");
+    let text = io::read_to_string(File::from(openat(
+        &sysfs,
+        path.as_str(),
+        OFlag::O_RDONLY,
+        Mode::empty(),
+    )?))?;
     let numbers = text.trim().split_once(':');
     let parsed = numbers.and_then(|(major, minor)| Some(makedev(major.parse().ok()?, minor.parse().ok()?)));
     parsed.ok_or_else(|| io::ErrorKind::InvalidData.into())
