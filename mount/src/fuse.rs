@@ -28,6 +28,7 @@ mod lock_owners;
 mod name_times;
 mod notifications;
 mod owner_map;
+mod past;
 mod payloads;
 mod places;
 pub(crate) mod raw;
@@ -63,6 +64,7 @@ use fuser::{
 use quorumfs_api::load::{ACTIVITY_ATTRIBUTE, SYNC_LISTENER_ATTRIBUTE};
 use quorumfs_proto::command::{AttributeChanges, FileRange, NewKind, Privileges};
 use quorumfs_proto::lock::{self, LockRange};
+use quorumfs_proto::permissions::{READ, SEARCH};
 use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId, SnapshotKind};
 use quorumfs_proto::{AclKind, Attributes, FsError, Name, SymlinkTarget};
@@ -147,12 +149,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                     Some(list) => fs.attributes(list, None).await?,
                     None => fs.lookup_for(caller, parent?, &name).await?,
                 };
-                if enters_snapshot && !visitor.is_root() && !visitor.may_search_everywhere() {
-                    Box::pin(
-                        fs.snapshots()
-                            .require_reachable(&found, visitor.uid(), |gid| visitor.is_in(gid)),
-                    )
-                    .await?;
+                if enters_snapshot {
+                    Box::pin(past::require_entrance(&fs, visitor, &found)).await?;
                 }
                 Ok(found)
             },
@@ -246,10 +244,16 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
 
     fn readlink(&self, request: &Request, inode: INodeNo, reply: ReplyData) {
         let call = (Verb::ReadLink, request, inode, reply);
+        let visit = self.visit(request, inode);
         let inode = self.cluster_inode(inode);
         self.serve(
             call,
-            move |fs| async move { fs.read_link(inode?).await },
+            move |fs| async move {
+                if let Some(visit) = visit {
+                    Box::pin(visit.require(&fs, READ)).await?;
+                }
+                fs.read_link(inode?).await
+            },
             |reply, target: SymlinkTarget| reply.data(target.as_bytes()),
         );
     }
@@ -412,12 +416,17 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let place = writes.then(|| self.place_of(inode)).flatten();
         let effective = self.effective_flags(request, flags);
         let caller = request.pid();
+        let visit = self.visit(request, inode);
         let inode = self.cluster_inode(inode);
         let maps_direct = self.capabilities.maps_direct_handles;
         self.serve_yielding(
             call,
             Yield::Handle(close),
             move |fs| async move {
+                if let Some(visit) = visit {
+                    let wanted = if flags & FMODE_EXEC != 0 { SEARCH } else { READ };
+                    Box::pin(visit.require(&fs, wanted)).await?;
+                }
                 if flags & FMODE_EXEC != 0 {
                     Box::pin(fs.snapshots().require_executable(inode?)).await?;
                 }
@@ -736,6 +745,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let small_offsets = is_32_bit(request.pid()).then(|| Arc::clone(&self.small_offsets));
         let call = (Verb::OpenDirectory, request, inode, reply);
         let root = (inode == INodeNo::ROOT).then(|| (self.view.root.clone(), request.pid()));
+        let visit = self.visit(request, inode);
         let inode = self.cluster_inode(inode);
         self.serve_yielding(
             call,
@@ -743,6 +753,9 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 let _ = fs.directories().release_directory(handle);
             }),
             move |fs| async move {
+                if let Some(visit) = visit {
+                    Box::pin(visit.require(&fs, READ)).await?;
+                }
                 if precedes_syncfs {
                     Box::pin(fs.commit_or_save(GUESSED_SYNC_TIME_MAX)).await;
                 }
@@ -898,6 +911,11 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
             return reply_xattr(size)(reply, self.activity.read(Instant::now(), requests));
         }
         let call = (Verb::GetXattr, request, inode, reply);
+        let visit = name
+            .as_bytes()
+            .starts_with(b"user.")
+            .then(|| self.visit(request, inode))
+            .flatten();
         let is_root = inode == INodeNo::ROOT;
         let name = name.as_bytes();
         let is_leaving = is_root && [LEAVING, LEAVING_UNCHECKED].map(CStr::to_bytes).contains(&name);
@@ -924,6 +942,9 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 }
                 let inode = inode?;
                 let name = checked_name?;
+                if let Some(visit) = visit {
+                    Box::pin(visit.require(&fs, READ)).await?;
+                }
                 if let Some((root, thread)) = root {
                     if KnownRoot::answers_xattr(&name) {
                         return Box::pin(root.xattr(&fs, thread, name)).await;

@@ -117,11 +117,11 @@ struct PlainArguments {
     /// Comma-separated mount options: the generic ones (ro, remount, nodev, nosuid, noexec, noatime, …),
     /// timeout=SECONDS, mount-timeout=SECONDS|none, restart=never|safe|always, durability=close|fsync,
     /// cache_ms=MILLISECONDS, cache-dir=DIRECTORY, cache-size=SIZE, extent-cache=SIZE, allow_other,
-    /// noallow_other, allow_idmap, claim-root, snapdir=NAME, nosnapdir, manage-snapshots, stack, fsname=NAME,
-    /// tls-ca=FILE, tls-cert=FILE, tls-key=FILE, token-file=FILE, uid=N, gid=N, local-owner=UID:GID,
-    /// log-file=FILE, identity-file=FILE, snapshot=NAME, nosync-listener, recover=QUEUE. With dirsync,
-    /// directory changes are durable when the call returns; with sync, writes are too. Both override
-    /// durability=fsync
+    /// noallow_other, allow_idmap, claim-root, snapdir=NAME, nosnapdir, snapdir-for-all, manage-snapshots,
+    /// stack, fsname=NAME, tls-ca=FILE, tls-cert=FILE, tls-key=FILE, token-file=FILE, uid=N, gid=N,
+    /// local-owner=UID:GID, log-file=FILE, identity-file=FILE, snapshot=NAME, nosync-listener, recover=QUEUE.
+    /// With dirsync, directory changes are durable when the call returns; with sync, writes are too. Both
+    /// override durability=fsync
     #[arg(short = 'o', value_name = "OPTIONS", action = ArgAction::Append)]
     options: Vec<String>,
     /// Stay in the foreground and log to standard error

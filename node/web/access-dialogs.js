@@ -70,10 +70,10 @@ function Issue({ title, label, create, children, onDone, onClose }) {
 /** @param {{ mount: boolean, scope: string }} props */
 const TokenFields = ({ mount, scope: initial }) => html`
   <${Field} label="Name" name="name" required autofocus />
-  <${Field} label="Directory" name="directory" placeholder="All files" />
+  <${Field} label="Directory" name="directory" placeholder=${mount ? 'All files' : '/ for all files'} />
   <${Field} label="Days of access" name="days" type="number" min="1" placeholder="Unlimited" />
   <${Field} label="Owner of new files" name="owner" placeholder="UID:GID (optional)" />
-  ${!mount && html`<p class="soft">An owner is not a login. The token reaches every file in its directory, whoever owns it.</p>`}
+  ${!mount && html`<p class="soft">With an owner, the token has the permissions of that user. With neither owner nor directory, it reaches only the top-level directories that it creates.</p>`}
   ${Object.entries(SCOPES).filter(([scope]) => !mount || scope !== 'admin').map(([scope, label]) => html`<label class="choice" key=${scope}>
     <input type="radio" name="scope" value=${scope} aria-label=${label} defaultChecked=${scope === initial} required /><span>${label}</span></label>`)}`;
 
@@ -87,7 +87,7 @@ export function NewToken(callbacks) {
   const create = async (/** @type {FormData} */ form) => {
     const { token, login_url: link, warning } = await post('/tokens', tokenIn(form, mount));
     return { value: token, warning, advice: mount ? html`Paste it into <code>quorumfs join DIRECTORY</code>.`
-      : html`To let a colleague log in, send this link instead: <input aria-label="Login link" readonly value=${link} onFocus=${selectAll} />` };
+      : link && html`To let a colleague log in, send this link instead: <input aria-label="Login link" readonly value=${link} onFocus=${selectAll} />` };
   };
   return html`<${Issue} title="New token" label="Token" create=${create} ...${callbacks}><${TokenFields} mount=${mount} scope="read" />
     <${Checkbox} label="For mounting, instead of HTTP and S3" checked=${mount} onChange=${() => setMount(!mount)} /></${Issue}>`;

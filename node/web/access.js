@@ -12,7 +12,7 @@ import { ApiError, bytes, capitalized, counted, encoded, explained, get, number,
  * @typedef {import('./access-dialogs.js').Quota} Quota
  * @typedef {import('./snapshots.js').Show} Show
  * @typedef {{ id: string, name: string, scope: string, directory: string, created: string, expires: string?, mount: boolean,
- *   owner: string?, ready: boolean, missing: boolean, invited: boolean }} Token
+ *   owner: string?, limited: boolean, ready: boolean, missing: boolean, invited: boolean }} Token
  * @typedef {{ id: string, name: string, kind: string, state: string, token: Token?, expires: string }} Invitation
  * @typedef {{ id: string?, names: string[], roles: string[], credentials: { kind: string, name: string }[], last_contact: string?,
  *   fenced: string? }} Machine
@@ -28,7 +28,7 @@ async function fetchLists() {
   return { quotas, tokens, invitations, machines };
 }
 
-const rights = (/** @type {Token} */ token) => `${token.scope} /${token.directory}${token.owner ? ` as ${token.owner}` : ''}`;
+const rights = (/** @type {Token} */ token) => `${token.scope} ${token.limited ? 'its own directories' : `/${token.directory}`}${token.owner ? ` as ${token.owner}` : ''}`;
 
 /** @param {{ title: string, list: object[] | ApiError, empty: string, head: unknown, row: (item: object) => unknown, children: unknown }} props */
 function Section({ title, list, empty, head, row, children }) {
@@ -73,20 +73,18 @@ function stateOf(token) {
 function Tokens({ tokens, show }) {
   const row = (/** @type {Token} */ token) => {
     const effect = token.mount ? 'Its mounts stop working within seconds, and lose the changes that they have not committed.'
-      : 'Its logins, S3 keys and share links stop working.';
+      : token.scope === 'link' ? 'The link stops working.' : 'Its logins, S3 keys and share links stop working.';
     const revoke = () => show(Revoke, { kind: 'token', item: token, effect });
     return html`<tr key=${token.id}>
       <td class="name">${token.name} ${stateOf(token) && html`<span class="tag">${stateOf(token)}</span>`}<br />
-        <small>${token.mount ? 'Mount' : 'API'}, ${rights(token)}</small></td>
+        <small>${token.mount ? 'Mount' : token.scope === 'link' ? 'Share' : 'API'}, ${rights(token)}</small></td>
       <td class="number when"><code>${token.id}</code></td><td class="number when">${time(token.created)}</td>
       <td class="number">${token.expires ? time(token.expires) : 'never'}</td>
       <td><button class="plain" aria-label=${`Revoke the token ${token.name}`} onClick=${revoke}>Revoke</button></td></tr>`;
   };
   return html`<${Section} title="Tokens" list=${tokens} row=${row} empty="There are no tokens."
     head=${html`<th>Token</th><th class="number when">ID</th><th class="number when">Created</th><th class="number">Expires</th>`}>
-    <button onClick=${() => show(NewToken)}>New token</button>
-    ${Array.isArray(tokens) && tokens.some(token => token.owner && !token.mount)
-      && html`<span class="soft">An API token's owner is not a login: its directory is its only boundary.</span>`}</${Section}>`;
+    <button onClick=${() => show(NewToken)}>New token</button></${Section}>`;
 }
 
 /** @param {{ invitations: Invitation[] | ApiError, show: Show }} props */

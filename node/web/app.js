@@ -53,7 +53,7 @@ function Login({ onClose }) {
     </form>
     <p class="bad" role="alert">${problem}</p>
     <details class="soft"><summary>For administrators</summary>
-      <p>On a node, <code>quorumfs token create NAME --link</code> prints a link. Add <code>--scope admin</code> for your own.</p></details></${Dialog}>`;
+      <p>On a node, <code>quorumfs token create NAME --scope admin --link</code> prints a link for an administrator.</p></details></${Dialog}>`;
 }
 
 function App() {

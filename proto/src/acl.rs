@@ -1,7 +1,7 @@
 //! POSIX access control lists (IEEE 1003.1e draft 17, acl(5)), in the form in which Linux passes them as
 //! extended attributes.
 //!
-//! The kernel on each mount's machine enforces ACLs. This module keeps them consistent with the mode, using
+//! The kernel and [`crate::permissions`] enforce ACLs. This module keeps them consistent with the mode, using
 //! the same rules as local Linux filesystems (`fs/posix_acl.c`).
 
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -176,6 +176,17 @@ impl Acl {
         self
     }
 
+    /// Returns this ACL without any permissions for "other" users.
+    #[must_use]
+    pub fn closed(mut self) -> Acl {
+        for entry in &mut self.0 {
+            if entry.tag == Tag::Other {
+                entry.permissions = 0;
+            }
+        }
+        self
+    }
+
     /// Returns the value of the extended attribute.
     pub fn encode(&self) -> Bytes {
         let mut value = BytesMut::with_capacity(4 + ENTRY_BYTES * self.0.len());
@@ -194,22 +205,37 @@ impl Acl {
         self.0.len() == 3
     }
 
-    /// Whether the user `uid`, who is not the owner, may search a directory with this list and the group
-    /// `gid`.
-    pub fn lets_search(&self, uid: u32, gid: u32, is_in_group: impl Fn(u32) -> bool) -> bool {
+    /// Whether the user `uid`, who is not the owner, has all of the `wanted` permissions on an inode with
+    /// this list and the group `gid`. One entry must grant them together.
+    pub(crate) fn grants(
+        &self,
+        uid: Option<u32>,
+        gid: u32,
+        is_in_group: impl Fn(u32) -> bool,
+        wanted: u16,
+    ) -> bool {
         let grants = |applies: &dyn Fn(Tag) -> bool| {
             let entries = self.0.iter().filter(|entry| applies(entry.tag));
-            entries.map(|entry| entry.permissions & 1 != 0).max()
+            entries.map(|entry| entry.permissions & wanted == wanted).max()
         };
         let is_own_group = |tag| match tag {
             Tag::OwningGroup => is_in_group(gid),
             Tag::Group(id) => is_in_group(id),
             _ => false,
         };
-        match grants(&|tag| tag == Tag::User(uid)).or_else(|| grants(&is_own_group)) {
+        match grants(&|tag| Some(tag) == uid.map(Tag::User)).or_else(|| grants(&is_own_group)) {
             Some(is_granted) => is_granted && grants(&|tag| tag == Tag::Mask).unwrap_or(true),
             None => grants(&|tag| tag == Tag::Other).unwrap_or(false),
         }
+    }
+
+    /// Returns the ID of each named user as `(uid, None)`, and that of each named group as `(None, gid)`.
+    pub fn named(&self) -> impl Iterator<Item = (Option<u32>, Option<u32>)> {
+        self.0.iter().filter_map(|entry| match entry.tag {
+            Tag::User(id) => Some((Some(id), None)),
+            Tag::Group(id) => Some((None, Some(id))),
+            _ => None,
+        })
     }
 
     /// Whether the entry of the owning group grants write permission. The mode shows the mask instead.
@@ -218,9 +244,9 @@ impl Acl {
         self.0.iter().any(grants)
     }
 
-    /// Whether every entry, including the mask, grants search permission.
-    pub fn lets_everyone_search(&self) -> bool {
-        self.0.iter().all(|entry| entry.permissions & 1 != 0)
+    /// Whether every entry, including the mask, grants the `wanted` permissions.
+    pub fn grants_everyone(&self, wanted: u16) -> bool {
+        self.0.iter().all(|entry| entry.permissions & wanted == wanted)
     }
 
     /// Returns `mode` with its permission bits replaced by those of this ACL.

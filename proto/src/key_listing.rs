@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::InodeNumber;
 use crate::name::Name;
 use crate::object::ObjectSummary;
+use crate::permissions::Owner;
 
 /// Maximum size of a key, as in S3.
 pub const KEY_BYTES_MAX: usize = 1024;
@@ -83,6 +84,16 @@ impl KeyQuery {
             None => after_key(key.as_bytes()),
         }
     }
+}
+
+/// The user for whom keys are listed. The listing skips the directories that this user may not list, and
+/// fails with [`crate::FsError::AccessDenied`] if the path or the prefix leads into one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyReader {
+    /// The user and its group.
+    pub user: Owner,
+    /// The number of directories at the beginning of the path that need no permission.
+    pub granted_depth: usize,
 }
 
 /// Returns the lowest position above `key`.

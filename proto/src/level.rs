@@ -139,7 +139,11 @@ pub const SHARES: u32 = 35;
 /// An absent mount keeps its unlinked files (`LogBody::DropDormantHolds`). Its next session takes them over,
 /// and proves that no copy of the mount has gone on (`Operation::Resume` and the `successor` rows of `meta`).
 pub const RESUMPTION: u32 = 36;
+/// Nodes check permissions over HTTP (`Condition::Permissions`, `Query::ListKeysFor`). Tokens can be limited
+/// to their own directories, and share links are stored (`LogBody::SetLimitedToken`, `LogBody::SetLink`, and
+/// the rows `limited_token` and `share_link` of `meta`).
+pub const ACTORS: u32 = 37;
 /// The level of the previous release. A cluster serves nothing below it, and refuses the nodes that lack it.
 pub const OLDEST: u32 = SHARES;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = RESUMPTION;
+pub const NEWEST: u32 = ACTORS;

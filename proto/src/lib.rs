@@ -38,6 +38,7 @@ pub mod object;
 pub mod omission;
 pub mod outcome;
 pub mod path_lock;
+pub mod permissions;
 pub mod query;
 pub mod quota;
 pub mod release;

@@ -7,7 +7,7 @@ use crate::attributes::{Attributes, FileKind};
 use crate::chunk::Extent;
 use crate::durability::{Durability, WriteBackSettings};
 use crate::ids::InodeNumber;
-use crate::key_listing::{KeyPage, KeyQuery};
+use crate::key_listing::{KeyPage, KeyQuery, KeyReader};
 use crate::lock::FileLocks;
 use crate::name::{Name, SymlinkTarget, XattrName};
 use crate::object::{ObjectDetail, ObjectLookup};
@@ -130,6 +130,8 @@ pub enum Query {
     Prefetch(Vec<Guess>),
     /// Requests all settings of the cluster: [`Reply::Settings`].
     Settings,
+    /// Like [`Query::ListKeys`], without what the reader may not see. From [`crate::level::ACTORS`] on.
+    ListKeysFor(Box<KeyQuery>, KeyReader),
 }
 
 /// A query about all snapshots. The order of the variants is part of the encoding: append, never reorder.
@@ -420,9 +422,12 @@ impl Query {
         )
     }
 
-    /// Requests S3 keys in order.
-    pub fn list_keys(query: KeyQuery) -> TypedQuery<KeyPage> {
-        typed!(Keys, Query::ListKeys(Box::new(query)))
+    /// Requests S3 keys in order: those that `reader` may see, or else all.
+    pub fn list_keys(query: KeyQuery, reader: Option<KeyReader>) -> TypedQuery<KeyPage> {
+        match reader {
+            Some(reader) => typed!(Keys, Query::ListKeysFor(Box::new(query), reader)),
+            None => typed!(Keys, Query::ListKeys(Box::new(query))),
+        }
     }
 
     /// Requests the target of the symbolic link `inode`.

@@ -7,9 +7,6 @@
 //! Invariant: the matches on operations and queries have no wildcard, so a new variant does not compile until
 //! it is classified.
 
-use std::str::FromStr;
-
-use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::acl::AclKind;
@@ -18,20 +15,11 @@ use crate::error::FsError;
 use crate::ids::InodeNumber;
 use crate::lock::{LockAction, LockMode};
 use crate::name::XattrName;
+pub use crate::permissions::Owner;
 use crate::query::Query;
 
 const SET_USER_ID: u16 = 0o4000;
 const SET_GROUP_ID: u16 = 0o2000;
-
-/// The only user and group to which a mount may assign files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Display)]
-#[display("{uid}:{gid}")]
-pub struct Owner {
-    /// The user ID.
-    pub uid: u32,
-    /// The group ID.
-    pub gid: u32,
-}
 
 impl Owner {
     fn may_create(self, new: &NewInode) -> bool {
@@ -44,19 +32,6 @@ impl Owner {
             }
         };
         (new.uid, new.gid) == (self.uid, self.gid) && new.mode & forbidden == 0
-    }
-}
-
-impl FromStr for Owner {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Owner, String> {
-        // To chown(2), the highest number means "unchanged".
-        let id = |part: &str| part.parse::<u32>().ok().filter(|id| *id != u32::MAX);
-        let ids = text.split_once(':').and_then(|(uid, gid)| id(uid).zip(id(gid)));
-        ids.map(|(uid, gid)| Owner { uid, gid }).ok_or_else(|| {
-            format!("{text:?} is not an owner; give numeric IDs as UID:GID, such as 1000:1000")
-        })
     }
 }
 
@@ -96,7 +71,9 @@ impl Scope {
             | Operation::EndScope(_)
             | Operation::SetPublic { .. }
             | Operation::LockPath { .. }
-            | Operation::Require(Condition::Unlocked { .. } | Condition::Restoring { .. })
+            | Operation::Require(
+                Condition::Unlocked { .. } | Condition::Restoring { .. } | Condition::Permissions { .. },
+            )
             | Operation::Require(
                 Condition::Implicit { .. } | Condition::Plain { .. } | Condition::Completing { .. },
             )
@@ -185,6 +162,7 @@ impl Scope {
             | Query::Past(_)
             | Query::SpaceAdvice
             | Query::Object { .. }
+            | Query::ListKeysFor(..)
             | Query::ListKeys(_) => Err(FsError::NotPermitted),
         }
     }

@@ -316,6 +316,14 @@ pub struct Version {
     pub depth: u16,
 }
 
+impl Version {
+    /// Returns the path by which this version of `path` can be read.
+    pub fn path(&self, path: &[Name]) -> Vec<Name> {
+        let (above, below) = path.split_at(path.len().min(self.depth.into()));
+        [above, &[Name::of_snapshots(), self.snapshot.name.clone()], below].concat()
+    }
+}
+
 /// A directory entry that exists in a snapshot but not in the live directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletedEntry {

@@ -29,3 +29,10 @@ pub fn umask_in(mode: u16, access_acl: Option<&[u8]>, default_acl: Option<&[u8]>
         UMASK
     }
 }
+
+/// Returns the permissions of a copy. A team may write what the owner could write and the group could read,
+/// so private and read-only entries stay so.
+pub fn mode_of_copy(original: u16, is_for_team: bool) -> u16 {
+    let is_shared = is_for_team && original & 0o240 == 0o240;
+    original & 0o777 | if is_shared { 0o020 } else { 0 }
+}

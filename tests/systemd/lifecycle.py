@@ -89,7 +89,7 @@ class Lifecycle:
         self.desk.run(f"echo '{OLD_FSTAB}' >>/etc/fstab; systemctl daemon-reload; systemctl start /mnt/old")
         self.desk.run("echo first >/mnt/old/first; sync /mnt/old/first")
         self.unused_invitations = {"mount": self.invite_mount("desk"), "node": self.a.run("quorumfs invite desk 2>/dev/null")}
-        self.a.run("quorumfs token create script >/token; quorumfs tls admin anna --dir /etc/quorumfs/ca; cp /etc/quorumfs/ca/anna* /")
+        self.a.run("quorumfs token create script --directory / >/token; quorumfs tls admin anna --dir /etc/quorumfs/ca; cp /etc/quorumfs/ca/anna* /")
 
     def upgrade(self, source: Path) -> None:
         for node in self.nodes:

@@ -151,6 +151,8 @@ pub struct FsOptions {
     pub snapshots_name: Option<quorumfs_proto::Name>,
     /// Whether snapshots of the whole cluster can be made and deleted although `root` is a subdirectory.
     pub manages_snapshots: bool,
+    /// Whether system accounts, such as that of a web server, may enter snapshots too.
+    pub shows_snapshots_to_all: bool,
     /// Whether reading a file updates its atime.
     pub access_times: bool,
     /// Maximum time that a call waits for earlier changes, or `None` for no limit. The changes are still
@@ -176,6 +178,7 @@ impl Default for FsOptions {
             root: InodeNumber::ROOT,
             snapshots_name: Some(quorumfs_proto::Name::of_snapshots()),
             manages_snapshots: false,
+            shows_snapshots_to_all: false,
             access_times: false,
             call_timeout: None,
             at_risk: None,

@@ -30,6 +30,7 @@ use super::kernel_caches::{KernelCaches, KernelLeases};
 use super::lock_owners::LockOwners;
 use super::notifications::Notifications;
 use super::owner_map::OwnerMap;
+use super::past::Visit;
 use super::payloads::{Payload, WaitingPayloads};
 use super::places::Places;
 use super::replies::View;
@@ -266,6 +267,29 @@ impl<C: Cluster> FuseAdapter<C> {
     pub(super) fn place_of(&self, inode: INodeNo) -> Option<(InodeNumber, Name)> {
         let (parent, name) = self.view.dentries.latest_name(inode)?;
         Some((self.cluster_inode(parent).ok()?, Name::new(name.into_vec()).ok()?))
+    }
+
+    /// Prepares the checks for opening `number`, if it is in a snapshot or lists them.
+    pub(super) fn visit(&self, request: &Request, number: INodeNo) -> Option<Visit> {
+        let mut top = self.cluster_inode(number).ok().filter(|inode| inode.is_past())?;
+        let mut visit = Visit {
+            visitor: self.caller(request),
+            is_in_snapdir: self.view.inodes.is_below_snapshots(top),
+            path: None,
+        };
+        let mut path = Vec::new();
+        while !top.is_list() && self.view.inodes.to_kernel(top) != INodeNo::ROOT {
+            let Some((parent, name)) = self.place_of(self.view.inodes.to_kernel(top)) else {
+                return Some(visit);
+            };
+            if parent.is_list() {
+                break;
+            }
+            path.push((name, std::mem::replace(&mut top, parent)));
+        }
+        path.reverse();
+        visit.path = Some((top, path));
+        Some(visit)
     }
 
     /// Runs `work` and gives its result to `respond`, or its error to the kernel.

@@ -37,6 +37,11 @@ impl Credentials {
         self.uid.map(|uid| self.owners.users.swap(uid))
     }
 
+    /// Returns the user id as this machine knows it, or `None` for an anonymous caller.
+    pub fn local_uid(self) -> Option<u32> {
+        self.uid
+    }
+
     /// Returns the ID of the caller's process, or 0 if it is unknown. FUSE names only the thread.
     pub fn process(self) -> u32 {
         // This test for a main thread is much cheaper than reading the status, and settles most opens.

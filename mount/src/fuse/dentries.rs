@@ -101,7 +101,7 @@ impl Dentries {
 
     /// Returns the name of `inode` that was recorded last.
     pub fn latest_name(&self, inode: INodeNo) -> Option<(INodeNo, Box<[u8]>)> {
-        self.tables.lock().by_inode.peek(&inode)?.names.last().cloned()
+        self.tables.lock().by_inode.get(&inode)?.names.last().cloned()
     }
 
     /// Records a rename by this mount, after which the kernel moves its cached names without a lookup.

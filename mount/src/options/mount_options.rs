@@ -105,6 +105,8 @@ pub struct MountOptions {
     pub snapshot: Option<Name>,
     /// `snapdir=NAME`, or `nosnapdir`: the name under which each directory shows its snapshots.
     pub snapshots_name: Option<Name>,
+    /// `snapdir-for-all`: system accounts may enter snapshots too.
+    pub shows_snapshots_to_all: bool,
     /// `manage-snapshots`: root can make and delete snapshots on a mount of a subdirectory too.
     pub manages_snapshots: bool,
     /// `claim-root`: gives the empty root directory of a new filesystem to the mounting user.
@@ -145,6 +147,7 @@ impl Default for MountOptions {
             snapshot: None,
             snapshots_name: Some(Name::of_snapshots()),
             manages_snapshots: false,
+            shows_snapshots_to_all: false,
             claims_root: false,
             listens_for_sync: true,
             restart: Restart::Safe,
@@ -286,6 +289,7 @@ impl MountOptions {
             "snapshot" => self.snapshot = name("a name from `quorumfs snapshot list`")?,
             "snapdir" => self.snapshots_name = name("a file name without a slash, such as `.history`")?,
             "nosnapdir" => self.snapshots_name = plain().and(Ok(None))?,
+            "snapdir-for-all" | "snapdir_for_all" => self.shows_snapshots_to_all = plain().and(Ok(true))?,
             "manage-snapshots" | "manage_snapshots" => self.manages_snapshots = plain().and(Ok(true))?,
             "claim-root" | "claim_root" => self.claims_root = plain().and(Ok(true))?,
             "sync-listener" | "sync_listener" => self.listens_for_sync = plain().and(Ok(true))?,

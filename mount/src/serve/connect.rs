@@ -145,6 +145,7 @@ async fn build(
             access_times: true,
             root,
             snapshots_name: request.options.snapshots_name.clone(),
+            shows_snapshots_to_all: request.options.shows_snapshots_to_all,
             manages_snapshots: request.options.manages_snapshots,
             extent_cache_bytes: request
                 .options

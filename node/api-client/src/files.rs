@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use itertools::Itertools as _;
 use quorumfs_api::files::FileEntry;
+use quorumfs_api::files::{MODE_HEADER, OWNER_HEADER, PROPERTY_NAMESPACE};
 use quorumfs_api::snapshots::{ExclusionsView, VersionsView};
 use quorumfs_local::output::complain;
 use reqwest::Method;
@@ -44,15 +45,77 @@ pub fn entries<T: DeserializeOwned>(node: &Node, query: String) -> impl Iterator
 
 /// Creates the directory at the percent-encoded `path` and any missing parents.
 pub fn make_directory(node: &Node, path: &str) -> anyhow::Result<()> {
-    match node.send(&Method::GET, &format!("/files?limit=1&dir={path}")) {
-        Err(error) if has_error_code(&error, "not_found") => {}
-        found => return found.map(drop),
+    make_directory_with(node, path, None, None).map(drop)
+}
+
+/// The mode of a directory that is created for somebody.
+pub const CLOSED_MODE: u32 = 0o750;
+
+/// Like [`make_directory`], with a `mode` and an `owner` for the last directory. Returns the mode that it
+/// has received, or `None` if it exists already.
+pub fn make_directory_with(
+    node: &Node,
+    path: &str,
+    mode: Option<u32>,
+    owner: Option<&str>,
+) -> anyhow::Result<Option<u32>> {
+    if path.is_empty() {
+        return Ok(None);
     }
-    if let Some((parent, _)) = path.rsplit_once('/') {
-        make_directory(node, parent)?;
+    let mkcol = Method::from_bytes(b"MKCOL")?;
+    let make = || {
+        node.send_with(&mkcol, &format!("/dav/{path}/"), |mut request| {
+            if let Some(mode) = mode {
+                request = request.header(MODE_HEADER, format!("{mode:03o}"));
+            }
+            owner
+                .into_iter()
+                .fold(request, |request, owner| request.header(OWNER_HEADER, owner))
+        })
+    };
+    let made = match (make(), path.rsplit_once('/')) {
+        (Err(error), Some((parent, _))) if has_error_code(&error, "no_directory") => {
+            make_directory(node, parent)?;
+            make()
+        }
+        (made, _) => made,
+    };
+    match made {
+        // This fails if a file has the name.
+        Err(error) if has_error_code(&error, "exists") => {
+            match node.send(&Method::GET, &format!("/files?limit=1&dir={path}")) {
+                Err(listing) if has_error_code(&listing, "not_found") => Err(error),
+                _ => Ok(None),
+            }
+        }
+        made => {
+            let made = made?;
+            let text = made
+                .headers()
+                .get(MODE_HEADER)
+                .and_then(|mode| mode.to_str().ok());
+            // A node of 0.5.0 chooses no mode, and has none to report.
+            Ok(Some(u32::from_str_radix(text.unwrap_or("755"), 8)?))
+        }
     }
-    node.send(&Method::from_bytes(b"MKCOL")?, &format!("/dav/{path}/"))
-        .map(drop)
+}
+
+/// Sets WebDAV properties of the percent-encoded `path`. In `properties`, the prefix `D` stands for WebDAV's
+/// namespace, and `Q` for that of QuorumFS.
+pub fn set_properties(node: &Node, path: &str, properties: &str) -> anyhow::Result<()> {
+    let body = format!(
+        r#"<D:propertyupdate xmlns:D="DAV:" xmlns:Q="{PROPERTY_NAMESPACE}"><D:set><D:prop>{properties}</D:prop></D:set></D:propertyupdate>"#
+    );
+    let method = Method::from_bytes(b"PROPPATCH")?;
+    let response = node.send_with(&method, &format!("/dav/{path}"), |request| {
+        request.body(body.clone())
+    })?;
+    // All properties are set, or none.
+    anyhow::ensure!(
+        response.text()?.contains("HTTP/1.1 200"),
+        "the node refuses to change its mode or its time"
+    );
+    Ok(())
 }
 
 /// Removes `paths`. Continues after a failure, and returns the first error. A path that names the root aborts

@@ -15,6 +15,7 @@ use quorumfs_local::output::{complain, printable, say};
 use quorumfs_local::settings::{DEFAULT_FILE, Settings};
 use reqwest::blocking::{Body, Client, RequestBuilder, Response};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::header::HeaderMap;
 use reqwest::{Certificate, Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -401,10 +402,13 @@ impl Node {
     }
 
     /// Uploads `body`. It cannot be replayed, so a reachable node is chosen first.
-    pub fn upload(&self, path: &str, body: Body) -> anyhow::Result<Response> {
+    pub fn upload(&self, path: &str, headers: HeaderMap, body: Body) -> anyhow::Result<Response> {
         reject_dots(path)?;
         let address = self.reachable()?;
-        let request = self.request(&Method::PUT, address, path).body(body);
+        let request = self
+            .request(&Method::PUT, address, path)
+            .headers(headers)
+            .body(body);
         let error = match request.send() {
             Ok(response) => return accepted(response),
             Err(error) => innermost(error),

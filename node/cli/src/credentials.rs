@@ -2,7 +2,7 @@
 
 use itertools::Itertools as _;
 use jiff::Timestamp;
-use quorumfs_api::access::{CredentialView, TokenView};
+use quorumfs_api::access::{CredentialView, LINK_SCOPE, TokenView};
 use quorumfs_api::identities::{CertificateView, InvitationView};
 use quorumfs_api::membership::MembershipView;
 use quorumfs_api::status::StatusReport;
@@ -67,7 +67,16 @@ pub fn optional_list<T: serde::de::DeserializeOwned>(node: &Node, path: &str) ->
 
 /// Describes what the token permits, such as `write /projects as 1000:1000`.
 pub fn access(token: &TokenView) -> String {
-    format!("{} /{}{}", token.scope, token.directory, owner_suffix(token))
+    format!("{} {}{}", token.scope, reach(token), owner_suffix(token))
+}
+
+/// Returns the token's directory, or a word for those that are its own.
+pub fn reach(token: &TokenView) -> String {
+    if token.limited {
+        "(own)".into()
+    } else {
+        format!("/{}", token.directory)
+    }
 }
 
 /// Returns ` as UID:GID`, or nothing.
@@ -82,6 +91,7 @@ pub fn owner_suffix(token: &TokenView) -> String {
 pub fn of_token(token: &TokenView) -> Credential {
     let (kind, remedy) = match token.scope.as_str() {
         "backup" => ("backup job", format!("quorumfs backup remove {}", token.name)),
+        LINK_SCOPE => ("share link", format!("quorumfs token revoke {}", token.id)),
         _ if token.mount => ("mount token", format!("quorumfs token revoke {}", token.id)),
         _ => ("token", format!("quorumfs token revoke {}", token.id)),
     };

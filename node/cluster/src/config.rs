@@ -309,6 +309,8 @@ pub struct Config {
     pub public_url: Option<String>,
     /// Whether HTTP and S3 require no tokens.
     pub open: bool,
+    /// Whether, without TLS, other users of this machine may mount the cluster or act as its nodes.
+    pub trusts_local_users: bool,
     /// Whether the node reports its machine. No setting changes this, but a simulated node has none.
     pub has_machine: bool,
     /// The log filter.
@@ -544,6 +546,7 @@ impl Settings {
             http_tls,
             public_url: self.public_url.as_deref().map(public_url).transpose()?,
             open,
+            trusts_local_users: open || plaintext_allowed,
             has_machine: false,
             log,
             request_timeout_ms: Number::of(self.request_timeout_ms),

@@ -28,4 +28,4 @@ pub mod snapshots;
 #[cfg(test)]
 mod tests;
 
-pub use router::{document, router};
+pub use router::document;

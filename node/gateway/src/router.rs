@@ -13,7 +13,7 @@ use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt as _};
 use utoipa_axum::routes;
 
 use crate::files::error::{self, ApiError, ErrorCode};
-use crate::files::{Gateway, RestState, Service, buffered, origin};
+use crate::files::{Gateway, Service, buffered, origin};
 use crate::openapi::with_empty_path;
 use crate::rest::{archive, download, list, quota, settings, status, upload};
 use crate::s3::publication;
@@ -21,11 +21,6 @@ use crate::{backup, dav, s3, snapshots};
 
 /// The maximum size of a JSON request body.
 const JSON_BYTES_MAX: usize = 4 << 10;
-
-/// Returns the routes of the REST API. Must be called in a tokio runtime.
-pub fn router(state: RestState) -> Router {
-    Gateway::new(&state).rest(state.admin)
-}
 
 impl Gateway {
     /// Returns the routes of REST and WebDAV, together with `admin`.

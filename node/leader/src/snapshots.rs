@@ -170,7 +170,7 @@ impl SnapshotKeeper {
         let inode = match query {
             Query::ReadDirectory { inode, .. } | Query::Extents { inode, .. } => *inode,
             Query::Object { from, detail, .. } if detail.extents => *from,
-            Query::ListKeys(keys) => keys.from,
+            Query::ListKeys(keys) | Query::ListKeysFor(keys, _) => keys.from,
             _ => return,
         };
         self.note_read_of(inode);

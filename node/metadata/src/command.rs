@@ -80,6 +80,8 @@ impl LogCommand {
             | LogBody::SetWebhook(_)
             | LogBody::ChangeBackupJob { .. }
             | LogBody::SetTokenWithOwner { .. }
+            | LogBody::SetLimitedToken { .. }
+            | LogBody::SetLink { .. }
             | LogBody::SetToken { .. } => false,
         }
     }
@@ -430,6 +432,26 @@ pub enum LogBody {
     /// [`level::RESUMPTION`](crate::level::RESUMPTION) on.
     #[display("release the unlinked files of the session {_0}")]
     DropDormantHolds(SessionId),
+    /// Creates an API token that reaches only its own directories. From
+    /// [`level::ACTORS`](crate::level::ACTORS) on.
+    #[display("set the limited token {:016x}", id.0)]
+    SetLimitedToken {
+        /// ID of the token.
+        id: TokenId,
+        /// The token.
+        token: Token,
+    },
+    /// Creates or removes a share link. Fails with [`FsError::NoSpace`] if its issuer has too many, and with
+    /// [`FsError::NotFound`] if that is gone. From [`level::ACTORS`](crate::level::ACTORS) on.
+    #[display("set the share link {:016x}", id.0)]
+    SetLink {
+        /// The token on whose behalf the link serves; 0 on a node that requires no credentials.
+        issuer: TokenId,
+        /// ID of the link.
+        id: TokenId,
+        /// The link; `None` removes it.
+        link: Option<crate::Link>,
+    },
 }
 
 /// Bytes that move to a new chunk, and where the extents that refer to them are.

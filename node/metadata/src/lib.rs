@@ -86,6 +86,7 @@ pub use store::raft_snapshot::{Installation, RaftSnapshot, Received, Row};
 pub use store::summary::NamedChange;
 pub use store::{Batch, MetadataOptions, MetadataStore};
 pub use tables::{ChunkRecord, Position, Replicas, SessionRecord};
+pub use tokens::links::Link;
 pub use tokens::{ClusterKey, MountToken, Token, TokenId, TokenScope};
 pub use unlinked::queries::{Freeing, UnlinkedPage};
 pub use view::View;

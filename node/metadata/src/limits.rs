@@ -10,6 +10,8 @@ pub(super) const PATH_LOCKS_MAX: usize = if cfg!(test) { 4 } else { 4096 };
 
 /// Maximum number of tokens. It is limited because a command that sets a token reads the keys of all tokens.
 pub(super) const TOKENS_MAX: usize = if cfg!(test) { 3 } else { 10_000 };
+/// Maximum number of share links of one token.
+pub(super) const LINKS_MAX: usize = if cfg!(test) { 3 } else { 10_000 };
 
 /// How far the deferred changes of confined sessions may exceed a quota: the full queues of eight evicted
 /// mounts.

@@ -14,7 +14,7 @@ impl View {
     pub fn is_long(&self, query: &Query) -> bool {
         let attributes = |inode| self.attributes(inode).ok();
         match query {
-            Query::Past(_) | Query::ListKeys(_) | Query::Prefetch(_) => true,
+            Query::Past(_) | Query::ListKeys(_) | Query::ListKeysFor(..) | Query::Prefetch(_) => true,
             // These scans must skip the rows that are not part of the snapshot.
             Query::ReadDirectory { inode, .. } | Query::Extents { inode, .. } if inode.is_past() => true,
             Query::ReadDirectory { inode, .. } => {

@@ -4,12 +4,18 @@
 //! log index, unlike storage faults. An inode's number determines whether it is read from the live filesystem
 //! or from a snapshot.
 
+use std::collections::BTreeMap;
+
+use crate::tokens::links::Link;
+use crate::tokens::tables::{LimitedTokens, Links};
 use bytes::Bytes;
 use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, EXTENTS_REPLY_MAX};
 use quorumfs_proto::lock::FileLocks;
 use quorumfs_proto::path_lock::LockedPath;
+use quorumfs_proto::permissions::depends_on_acl;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail, ExtentsPage};
 use quorumfs_proto::scope::Owner;
+use quorumfs_proto::{Acl, AclKind};
 use quorumfs_proto::{
     Attributes, ChunkId, FileKind, FsError, InodeNumber, Name, Query, Reply, SessionId, SymlinkTarget,
     Timestamp, XattrName,
@@ -77,7 +83,8 @@ impl View {
             }
             Query::PathLocks { path } => Ok(Reply::PathLocks(self.path_locks(path)?)),
             Query::Past(query) => self.query_snapshots(query),
-            Query::ListKeys(query) => self.list_keys(query).map(Reply::Keys),
+            Query::ListKeys(query) => self.list_keys(query, None).map(Reply::Keys),
+            Query::ListKeysFor(query, reader) => self.list_keys(query, Some(*reader)).map(Reply::Keys),
             Query::Settings => Ok(Reply::Settings(self.settings()?)),
             Query::Durability => Ok(Reply::Durability(self.durability()?)),
             Query::WriteBack => Ok(Reply::WriteBack(self.write_back()?)),
@@ -408,6 +415,35 @@ impl View {
     /// Returns the owner of the entries that are created with a token of the REST interface, if it has one.
     pub fn token_owner(&self, id: TokenId) -> Result<Option<Owner>, Failure> {
         Ok(self.get::<TokenOwners>(&id)?)
+    }
+
+    /// Whether a token of the REST interface reaches only the top-level directories that are its own.
+    pub fn is_token_limited(&self, id: TokenId) -> Result<bool, Failure> {
+        Ok(self.contains::<LimitedTokens>(&id)?)
+    }
+
+    /// Returns a share link of the token `issuer`.
+    pub fn link(&self, issuer: TokenId, id: TokenId) -> Result<Option<Link>, Failure> {
+        Ok(self.get::<Links>(&(issuer, id))?)
+    }
+
+    /// Returns all share links, each with its issuer and its ID. Some may have expired.
+    pub fn links(&self) -> Result<BTreeMap<(TokenId, TokenId), Link>, Failure> {
+        Ok(self
+            .layers
+            .scan::<Links>(KeyRange::prefix(<Links as Rows>::PREFIX))?
+            .collect::<Result<_, _>>()?)
+    }
+
+    /// Whether `user` has the `wanted` permissions on `inode`.
+    pub(crate) fn permits(&self, user: Owner, inode: &Attributes, wanted: u16) -> Result<bool, Failure> {
+        let mut acl = None;
+        if depends_on_acl(inode, Some(user.uid))
+            && let Ok(value) = Failure::split(self.xattr(inode.inode, &AclKind::Access.name()))?
+        {
+            acl = Acl::decode(&value)?;
+        }
+        Ok(user.may(inode, acl.as_ref(), wanted))
     }
 
     /// Returns the key with which the nodes prove their CAs to the holder of an API token or a backup job.

@@ -83,6 +83,12 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
         AdminRequest::SetTokenWithOwner(id, token, owner) => {
             commit(parts, LogBody::SetTokenWithOwner { id, token, owner }).await?;
         }
+        AdminRequest::SetLimitedToken(id, token) => {
+            commit(parts, LogBody::SetLimitedToken { id, token }).await?
+        }
+        AdminRequest::SetLink(issuer, id, link) => {
+            commit(parts, LogBody::SetLink { issuer, id, link }).await?
+        }
         AdminRequest::CreateMountToken(id, token) => {
             mounts::create_token(leader(parts).await?.clone(), id, token).await??;
         }

@@ -8,6 +8,7 @@
 mod slots;
 
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -32,6 +33,7 @@ use quorumfs_node_cluster::logging::RecentMessages;
 use quorumfs_node_core::roles::{NODE_URI, Role, role_of};
 use quorumfs_node_leader::client_connection::ClientConnection;
 use quorumfs_proto::machine::{self, Machine};
+use quorumfs_runtime::processes::socket_owner;
 use quorumfs_runtime::tls::{Certificates, ClientCertificate, IdentityFiles, Port, REVOKED};
 use quorumfs_wire::calls::{ProgressReport, Reports, wants_notices};
 
@@ -74,6 +76,8 @@ pub struct Connection {
     /// The client's certificate, if that was revoked when it connected. The client is then anonymous, so that
     /// it can be told why.
     revoked: Option<Arc<ClientCertificate>>,
+    /// Whether it has no TLS, and belongs to a local user who is neither root nor the node's.
+    is_stranger: bool,
 }
 
 impl Connection {
@@ -143,6 +147,7 @@ pub fn is_revoked(extensions: &Extensions) -> bool {
 
 /// Rejects a TLS request unless the client has a node certificate.
 pub fn only_from_nodes(request: Request<()>) -> Result<Request<()>, Status> {
+    reject_stranger(&request)?;
     if role_of_client(request.extensions()) == Some(Role::Node) {
         note_user(&request, User::Peer);
         Ok(request)
@@ -155,12 +160,41 @@ pub fn only_from_nodes(request: Request<()>) -> Result<Request<()>, Status> {
     }
 }
 
-/// Protects the connection of a client with a role from eviction by anonymous ones. Rejects nothing.
+/// Protects the connection of a client with a role from eviction by anonymous ones.
 pub fn note_client(request: Request<()>) -> Result<Request<()>, Status> {
+    reject_stranger(&request)?;
     if role_of_client(request.extensions()).is_some() {
         note_user(&request, User::Client);
     }
     Ok(request)
+}
+
+fn reject_stranger(request: &Request<()>) -> Result<(), Status> {
+    match request.extensions().get::<Connection>() {
+        Some(connection) if connection.is_stranger => Err(Status::unauthenticated(
+            "without TLS, this node serves only root and its own user, because a mount can reach every file; mount as one \
+             of them, or start the node with --insecure-plaintext",
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Finds the local user behind each plaintext connection, unless the node `trusts_all`. A connection whose
+/// user is not found is closed, and its client connects again.
+pub fn identified(
+    incoming: impl Stream<Item = Incoming>,
+    trusts_all: bool,
+) -> impl Stream<Item = io::Result<Incoming>> {
+    incoming.filter_map(move |mut incoming| async move {
+        if !trusts_all {
+            let (peer, own) = incoming.ends?;
+            let uid = quorumfs_runtime::blocking(move || socket_owner(peer, own))
+                .await
+                .ok()??;
+            incoming.connection.is_stranger = uid != 0 && uid != nix::unistd::geteuid().as_raw();
+        }
+        Some(Ok(incoming))
+    })
 }
 
 fn note_user(request: &Request<()>, user: User) {
@@ -180,10 +214,12 @@ pub fn incoming(listener: TcpListener, connections_max: usize) -> impl Stream<It
             let connection = Connection {
                 client: ClientConnection::new(stream.peer_addr().ok()),
                 revoked: None,
+                is_stranger: false,
                 arrivals: arrivals.clone(),
                 slot: slots.admit(arrivals.clone()),
             };
             let incoming = Incoming {
+                ends: stream.peer_addr().ok().zip(stream.local_addr().ok()),
                 stream: Watched::new(stream, SILENCE_MAX, arrivals),
                 connection,
                 token_due: None,
@@ -269,6 +305,8 @@ pub fn protected(
 #[derive(Debug)]
 pub struct Incoming {
     stream: Watched,
+    /// The addresses of the client and of this node.
+    ends: Option<(SocketAddr, SocketAddr)>,
     connection: Connection,
     /// The deadline for a client without a certificate. It needs no timer, because the replies to pings cause
     /// reads.

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use axum::{Extension, Router};
-use futures::StreamExt as _;
 use quorumfs_flow::Watched;
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use quorumfs_wire::enrollment_server::EnrollmentServer;
@@ -22,7 +21,7 @@ use tokio::sync::watch;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 
-use crate::grpc::connections::{incoming, note_client, only_from_nodes, protected};
+use crate::grpc::connections::{identified, incoming, note_client, only_from_nodes, protected};
 use crate::grpc::enrollment::EnrollmentService;
 use crate::grpc::filesystem::FileSystemService;
 use crate::grpc::peer::PeerService;
@@ -40,6 +39,7 @@ use quorumfs_node_http::metrics::{with_request_metrics, with_s3_metrics};
 use quorumfs_node_http::public_buckets::current_public_buckets;
 use quorumfs_node_http::stopping::until_stopping;
 use quorumfs_node_http::{admin, pages, status};
+use quorumfs_proto::level;
 use quorumfs_runtime::tls::Certificates;
 
 /// The gRPC flow-control windows. With the defaults, 1 MiB messages reach only half the throughput
@@ -157,9 +157,8 @@ pub async fn serve_grpc(
         .add_service(enrollment);
     match tls {
         None => {
-            router
-                .serve_with_incoming_shutdown(incoming.map(std::io::Result::Ok), stop)
-                .await?
+            let incoming = identified(incoming, config.trusts_local_users);
+            router.serve_with_incoming_shutdown(incoming, stop).await?
         }
         Some(tls) => {
             let incoming = protected(incoming, tls);
@@ -184,6 +183,7 @@ pub async fn serve_http(
     let for_purge = node.clone();
     let for_backups = node.clone();
     let for_restores = node.clone();
+    let for_level = node.clone();
     let scheme = if tls.is_some() { "https" } else { "http" };
     let urls = admin::Urls {
         http: format!("{scheme}://{}", config.http),
@@ -201,6 +201,11 @@ pub async fn serve_http(
         public_buckets: Arc::new(move || {
             let node = for_restores.clone();
             Box::pin(async move { current_public_buckets(&node).await })
+        }),
+        feature_level: Arc::new(move || {
+            for_level
+                .parts()
+                .map_or(level::NEWEST, |parts| parts.context.feature_level())
         }),
         request_timeout: Duration::from_millis(config.request_timeout_ms),
         timeouts: limits.timeouts,

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use backon::{BlockingRetryable as _, ExponentialBuilder};
 use quorumfs_api::access::{MountView, NewToken, Scope, TokenRequest, TokenView};
+use quorumfs_api::files::FileEntry;
 use quorumfs_api::files::{QuotaRequest, QuotaView};
 use quorumfs_api::identities::AuthorityView;
 use quorumfs_api::membership::MembershipView;
@@ -29,6 +30,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// The pause between attempts doubles, because each may query the name server.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// The WebDAV property of a directory that [`Cluster::close`] has closed.
+const CLOSED_PROPERTY: &str = "closed-by-volume-plugin";
 
 /// A node that has a quorum.
 pub struct Cluster {
@@ -88,6 +92,34 @@ impl Cluster {
         let make = || files::make_directory(&self.node, &encoded(path));
         // Each lost race leaves one directory fewer to create.
         path.split('/').fold(make(), |made, _| made.or_else(|_| make()))
+    }
+
+    /// Closes a directory of volumes to other users, as the engines close theirs. It does so only once, so
+    /// that an administrator can open it again. With `creates`, a missing directory is made.
+    pub fn close(&self, path: &str, creates: bool) -> anyhow::Result<()> {
+        let path = encoded(path.trim_matches('/'));
+        if creates {
+            files::make_directory_with(&self.node, &path, Some(files::CLOSED_MODE), None)?;
+        }
+        let method = Method::from_bytes(b"PROPFIND")?;
+        let found = self.node.send_with(&method, &format!("/dav/{path}"), |request| {
+            request.header("depth", "0")
+        });
+        let Some(found) = unless("not_found", found)?.filter(|_| !path.is_empty()) else {
+            return Ok(());
+        };
+        if found.text()?.contains(CLOSED_PROPERTY) {
+            return Ok(());
+        }
+        let entries: Vec<FileEntry> = self
+            .node
+            .get(&format!("/files?recursive=false&limit=1&prefix={path}"))?;
+        let mode = u32::from_str_radix(
+            &entries.first().context("the directory has been removed")?.mode,
+            8,
+        )?;
+        let properties = format!("<Q:mode>{:o}</Q:mode><Q:{CLOSED_PROPERTY}/>", mode & 0o770);
+        files::set_properties(&self.node, &path, &properties)
     }
 
     /// Renames a directory, unless `to` exists.

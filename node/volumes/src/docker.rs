@@ -131,6 +131,11 @@ impl Plugin {
             {
                 complain!("cannot release or protect a volume yet: {error:#}");
             }
+            for directory in [plugin.directory, crate::csi::ids::TOP] {
+                if let Err(error) = catalog.cluster.close(directory, false) {
+                    complain!("cannot close /{directory} to other users yet: {error:#}");
+                }
+            }
             Ok(())
         });
         refreshed.is_ok()

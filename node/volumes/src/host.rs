@@ -349,7 +349,7 @@ impl Host {
         let mut command = outside_service(&self.program, &format!("QuorumFS volume {name}"), &MOUNT_ORDER);
         let further = self.mount_options.as_deref().unwrap_or("defaults");
         let options = format!(
-            "nosuid,nodev,{further},{options},fsname={},{},identity-file={}",
+            "nosuid,nodev,nosnapdir,{further},{options},fsname={},{},identity-file={}",
             self.source(name).display(),
             self.token_option(name),
             self.durable_file(IDENTITIES, name).display()

@@ -29,6 +29,9 @@ pub const RESTORE_TOKEN_NAME: &str = "backup restore";
 /// See [`RESTORE_TOKEN_NAME`].
 pub const RESTORE_TOKEN_DAYS: u32 = 30;
 
+/// The scope with which `/tokens` lists a share link.
+pub const LINK_SCOPE: &str = "link";
+
 /// A request to create a token.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -37,7 +40,9 @@ pub struct TokenRequest {
     pub name: String,
     /// Permissions to grant.
     pub scope: Scope,
-    /// Restrict the token to this directory tree. By default, it is unrestricted.
+    /// Restrict the token to this directory tree; `/` for all files. For an API token, it is created if it is
+    /// missing. An API token that has no directory, no owner and not the scope `admin` reaches only the
+    /// top-level directories that it creates or is granted.
     pub directory: Option<String>,
     /// Number of days until the token expires. By default, it never expires.
     #[schema(minimum = 1, maximum = 36_525)]
@@ -46,8 +51,8 @@ pub struct TokenRequest {
     /// directory must exist, and the scope must be `read` or `write`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub mount: bool,
-    /// The owner of everything that is created with the token, as `UID:GID`. It is not a login: file
-    /// permissions do not restrict an API token.
+    /// The owner of everything that is created with the token, as `UID:GID`. Unless its scope is `admin`,
+    /// an API token also has only the permissions of that user and group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// Also return the token's S3 keys. A mount token has none.
@@ -77,10 +82,13 @@ pub struct TokenView {
     pub id: String,
     /// A label that describes the token's purpose.
     pub name: String,
-    /// `read`, `write` or `admin`.
+    /// `read`, `write` or `admin`; `backup` for a backup job, and `link` for a share link.
     pub scope: String,
-    /// The directory to which the token is restricted; empty if it is unrestricted.
+    /// The directory to which the token is restricted; empty if there is none.
     pub directory: String,
+    /// Whether the token reaches only the top-level directories that it has created or was granted.
+    #[serde(default)]
+    pub limited: bool,
     /// The creation time (RFC 3339).
     pub created: String,
     /// The expiry time (RFC 3339); null if the token never expires.
@@ -120,10 +128,11 @@ pub struct NewToken {
     /// The secret token; for a mount token, the mount string, which includes addresses and the CA. It cannot
     /// be retrieved again.
     pub token: String,
-    /// A link that logs a browser in. It contains the token, and is absent for a mount token.
+    /// A link that logs a browser in. It contains the token, and is absent for a mount token, and for one
+    /// that reaches only its own directories.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub login_url: Option<String>,
-    /// Present if the directory does not exist yet or shares files through hard links, or if the cluster also
+    /// Present if the directory was created or shares files through hard links, or if the cluster also
     /// admits clients without the mount token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
@@ -227,6 +236,10 @@ pub struct ShareRequest {
     /// Number of seconds until the link expires: at most a century, and seven days by default.
     #[schema(minimum = 1)]
     pub seconds: Option<u64>,
+    /// Serve whatever has the path. By default, the link follows its file when that moves, and ends when it
+    /// is replaced.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follow: bool,
 }
 
 /// A new share link.
@@ -234,6 +247,8 @@ pub struct ShareRequest {
 pub struct NewShare {
     /// The link. It begins with the node's `public-url`, the request's `Origin` or the node's address.
     pub url: String,
+    /// The ID with which `DELETE /tokens/{id}` revokes the link.
+    pub id: String,
     /// The link without a scheme and address. It works on every node.
     pub path: String,
     /// The expiry time (RFC 3339). It is earlier than requested if the token expires first.

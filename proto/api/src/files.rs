@@ -126,6 +126,15 @@ pub struct UsageReport {
     pub largest: Vec<DirectoryUsage>,
 }
 
+/// The header with the permissions of a file or directory, in octal: in an upload, an MKCOL or a download.
+pub const MODE_HEADER: &str = "x-quorumfs-mode";
+/// The header in which a client supplies a modification time, in Unix seconds.
+pub const MTIME_HEADER: &str = "x-oc-mtime";
+/// The XML namespace of the WebDAV property `mode`, which sets permissions like [`MODE_HEADER`].
+pub const PROPERTY_NAMESPACE: &str = "urn:quorumfs:";
+/// The header of an archive that names the member with which it ends if it lacks unreadable entries.
+pub const NOTICE_HEADER: &str = "quorumfs-notice";
+
 /// The header with which an administrator gives the `UID:GID` of a directory that MKCOL creates. A node that
 /// knows it repeats it in the response.
 pub const OWNER_HEADER: &str = "x-quorumfs-owner";

@@ -8,11 +8,13 @@
 
 use std::fmt::Display;
 use std::io::Read as _;
+use std::net::SocketAddr;
 use std::{fs, io};
 
-use procfs_core::FromRead;
+use procfs_core::net::{TcpNetEntries, TcpState};
 use procfs_core::process::Schedstat;
 pub use procfs_core::process::{Stat, Status};
+use procfs_core::{ExplicitSystemInfo, FromRead, FromReadSI as _};
 
 /// Returns the IDs of all visible processes.
 pub fn all() -> io::Result<impl Iterator<Item = u32>> {
@@ -72,6 +74,28 @@ fn parse<T: FromRead>(id: impl Display, file: &str) -> Option<T> {
 fn text(id: impl Display, file: &str) -> Option<String> {
     let bytes = fs::read(format!("/proc/{id}/{file}")).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Returns the user who has connected from `from` to `to` over TCP, in this network namespace.
+pub fn socket_owner(from: SocketAddr, to: SocketAddr) -> Option<u32> {
+    // Only the byte order matters for these tables.
+    let system = ExplicitSystemInfo {
+        boot_time_secs: 0,
+        ticks_per_second: 0,
+        page_size: 0,
+        is_little_endian: cfg!(target_endian = "little"),
+    };
+    let plain = |address: SocketAddr| (address.ip().to_canonical(), address.port());
+    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].into_iter();
+    let mut sockets = tables
+        .flat_map(|table| TcpNetEntries::from_file(table, &system))
+        .flat_map(|table| table.0);
+    // A socket that its process has closed is listed as root's.
+    let found = sockets.find(|socket| {
+        socket.state == TcpState::Established
+            && [socket.local_address, socket.remote_address].map(plain) == [from, to].map(plain)
+    });
+    Some(found?.uid)
 }
 
 #[cfg(test)]

@@ -3,11 +3,13 @@
 use serde::{Deserialize, Serialize};
 
 use super::Target;
+use crate::access::AclDigest;
 use crate::conflict::Seen;
 use crate::ids::InodeNumber;
 use crate::lease::Tenure;
 use crate::name::Name;
 use crate::path_lock::{LockToken, PathUse};
+use crate::permissions::Owner;
 use crate::snapshot::SnapshotId;
 
 /// A precondition of a command.
@@ -78,6 +80,18 @@ pub enum Condition {
     /// Always holds. The command saves a rejected change in the recovery directory, and may exceed quotas as
     /// that change could have.
     Recovering,
+    /// The inode still has the permissions for which the sender has allowed the command. Otherwise it fails
+    /// with [`crate::FsError::Stale`].
+    Permissions {
+        /// The inode.
+        inode: InodeNumber,
+        /// The expected mode.
+        mode: u16,
+        /// The expected user and group.
+        owner: Owner,
+        /// The expected access ACL, or `None` if the decision did not depend on it.
+        acl: Option<AclDigest>,
+    },
 }
 
 /// An expected inode, optionally with its content version.

@@ -83,6 +83,9 @@ impl Operation {
             Operation::Require(Condition::Version { inode, .. }) => {
                 it.on(&Target::Inode(*inode)).since(level::FAILOVER)
             }
+            Operation::Require(Condition::Permissions { inode, .. }) => {
+                it.on(&Target::Inode(*inode)).since(level::ACTORS)
+            }
             Operation::Deferred { inode, .. } => it.shown(inode).since(level::LOCKS),
             Operation::DeferredWriteV1 { inode, .. } => it.shown(inode).since(level::WRITE_BACK),
             Operation::DeferredPermissions { inode, .. } => it.shown(inode).since(level::PERMISSIONS),

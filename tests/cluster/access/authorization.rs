@@ -26,10 +26,12 @@ const REQUESTS: [(&str, &str, &str); 12] = [
 
 /// For each caller, which of [`REQUESTS`] are allowed (`+`), rejected for lack of credentials (`?`), or
 /// rejected for insufficient permissions (`-`).
-const TABLE: [(&str, &str); 9] = [
+const TABLE: [(&str, &str); 11] = [
     ("nobody", "++??????????"),
-    ("token read", "+++++++-----"),
-    ("token write", "+++++++++---"),
+    ("token read", "++---++-----"),
+    ("token write", "++---++-----"),
+    ("token read /", "+++++++-----"),
+    ("token write /", "+++++++++---"),
     ("token admin", "++++++++++++"),
     ("token read shared", "+++-+-------"),
     ("token write shared", "+++-+--+----"),
@@ -87,7 +89,7 @@ fn credentials_grant_only_their_scope() {
             (Some("token"), Some(scope), directory) => {
                 let mut arguments = vec!["token", "create", who, "--scope", scope];
                 arguments.extend(directory.iter().flat_map(|directory| ["--directory", directory]));
-                let token = papers.join(who);
+                let token = papers.join(who.replace('/', "root"));
                 std::fs::write(&token, administrator(1, &arguments)).expect("write");
                 Http::over_tls(own.address(), &authority, None).with_token_in(token)
             }
@@ -122,7 +124,7 @@ fn credentials_grant_only_their_scope() {
     // node.
     cluster.wait_at_rest();
     let tokens: Vec<Token> = cluster.http(2).get("/tokens").expect(&[200]).json();
-    assert_eq!(tokens.len(), 5);
+    assert_eq!(tokens.len(), 7);
     let revoked = tokens
         .iter()
         .find(|token| token.name == "token read")

@@ -52,7 +52,7 @@ fn drill(sandbox: &Sandbox, nodes: &[Machine], names: &[&str]) {
         a,
         "quorumfs invite a --mount | quorumfs join /mnt/shared; quorumfs members transfer-leader 1; mkdir loot
         cp /etc/quorumfs/node-tls/* /etc/quorumfs/ca/ca-key.pem /etc/quorumfs/mounts/* loot; cp loot/ca.pem both.pem
-        quorumfs token create photos --s3 >loot/s3; quorumfs share kept | sed s,//a:,//b:, >loot/link",
+        quorumfs token create photos --s3 --directory / >loot/s3; quorumfs share kept | sed s,//a:,//b:, >loot/link",
     );
     run(b, "quorumfs invite nuc --volumes --long");
     // The time has whole seconds.
@@ -186,7 +186,7 @@ fn stolen_client_loses_issued_credentials() {
     run(
         a,
         &format!(
-            "{} --yes | grep '\"late\"'; quorumfs stolen laptop",
+            "fails 'may have created the token \"late\"' {} --yes; quorumfs token revoke late; quorumfs stolen laptop",
             theft_example().trim()
         ),
     );

@@ -607,6 +607,38 @@ impl Judge {
         }
     }
 
+    /// Lets the thief use the stolen tokens to create further tokens and links, in two generations.
+    fn breed(&mut self, loot: &mut Loot) {
+        self.note(self.victim, "the thief creates credentials with its tokens");
+        let authority = run(self.desk(), "cat /etc/quorumfs/node-tls/ca.pem");
+        let node = &self.nodes[self.operator];
+        for _ in 0..2 {
+            let mut script = format!("mkdir -p bred; cd bred; echo '{authority}' >ca.pem\n");
+            for token in &loot.tokens {
+                script += &format!(
+                    "echo {token} >../parent; for words in 'token create bred --scope admin' 'share data'; do
+                    quorumfs --node {node}:8081 --tls-ca ca.pem --token-file ../parent $words >>made || :; done\n"
+                );
+            }
+            output_within(&self.thief, &script, HANG);
+            loot.search(&self.thief.home().join("bred"));
+        }
+    }
+
+    /// Revokes the thief's own tokens among those that the command has listed, as an administrator would, and
+    /// returns the IDs that it offers to keep.
+    fn unknown_to_thief(&mut self, said: &str) -> Option<String> {
+        let (_, rest) = said.split_once("`--keep ")?;
+        for line in said
+            .lines()
+            .filter(|line| line.contains("it may have created the token \"bred\""))
+        {
+            let command = line.rsplit('`').nth(1).expect("a remedy");
+            self.command(command.trim_start_matches("quorumfs "));
+        }
+        Some(rest.split('`').next()?.to_string())
+    }
+
     /// Returns the roles that `stolen` may end, if it is given a name or else the ID.
     fn at_risk(&self, is_by_name: bool) -> BTreeSet<String> {
         let names = self.hosts[self.victim].names();
@@ -648,7 +680,7 @@ impl Judge {
             // These stand for the keys that can be computed from a node's data.
             run(
                 &self.hosts[victim].machine,
-                "quorumfs token create photos --s3 >s3",
+                "quorumfs token create photos --s3 --directory / >s3",
             );
         }
         if self.hosts[victim].machine.is_on() {
@@ -658,6 +690,9 @@ impl Judge {
         let was_used = self.below(3) == 0;
         if was_used {
             self.use_early(&mut loot);
+        }
+        if self.below(2) == 0 {
+            self.breed(&mut loot);
         }
         if self.below(2) == 0 {
             self.switch_off(victim);
@@ -674,13 +709,18 @@ impl Judge {
         let id = self.hosts[victim].id.clone().filter(|_| wants_id);
         let at_risk = self.at_risk(id.is_none());
         let name = id.unwrap_or(name);
-        let command = format!("stolen {name} --yes");
+        let mut command = format!("stolen {name} --yes");
         let excuse = self.excuse(&name, was_used);
         self.note(
             victim,
             &format!("is stolen; reason for exit status 1: {excuse:?}"),
         );
         let (mut status, mut said) = self.command(&command);
+        if let Some(kept) = self.unknown_to_thief(&said).filter(|_| status == Some(1)) {
+            command += &format!(" --keep {kept}");
+            let again = self.command(&command);
+            (status, said) = (again.0, said + &again.1);
+        }
         if status != Some(0) && (status != Some(1) || excuse.is_none()) {
             self.violate(Rule::Succeeds, victim, &format!("the exit status is {status:?}"));
         }

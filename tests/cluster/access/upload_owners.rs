@@ -11,7 +11,10 @@ const LOCK: &str =
 
 /// Creates entries in the top-level `directory` in every way, with a new token. `source` must exist there.
 fn create_everything(cluster: &Cluster<'_>, directory: &str, options: &str) -> Value {
-    let created = quorumfs(cluster, &format!("--json token create {directory} --s3{options}"));
+    let created = quorumfs(
+        cluster,
+        &format!("--json token create {directory} --s3 --directory /{options}"),
+    );
     let token: Value = serde_json::from_str(&created).expect("JSON");
     cluster.wait_at_rest();
     // Another node than the one that created the token, if there is one.
@@ -125,7 +128,10 @@ fn api_token_creates_entries_for_its_owner() {
         ("team", "chmod 2770", "2775 7:2100,664 7:2100"),
     ] {
         prepare(&cluster, &mount, name, setup);
-        assert_eq!(create_everything(&cluster, name, " --owner 7:8")["owner"], "7:8");
+        assert_eq!(
+            create_everything(&cluster, name, " --owner 7:8 --scope admin")["owner"],
+            "7:8"
+        );
         let created = format!("{name}/rest {name}/dav {name}/s3 {name}/copy/plain");
         assert_eq!(permissions(&cluster, &mount, &created), expected, "{name}");
         assert_eq!(

@@ -58,6 +58,7 @@ const COMMANDS: &str = r#"quorumfs public add -- "$FOLDER"
     quorumfs quota list; quorumfs quota get -- "$FOLDER"
     quorumfs public list
     quorumfs token list; quorumfs token forget
+    quorumfs token create -- "$FOLDER.app"; quorumfs token grant -- "$FOLDER.app" "$FOLDER"
     quorumfs members; quorumfs layout; quorumfs disk
     quorumfs mounts --all; quorumfs machines
     quorumfs settings; quorumfs audit

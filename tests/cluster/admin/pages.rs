@@ -208,7 +208,7 @@ fn folders_are_handled_whole_with_a_token_for_one_of_them() {
     let http = cluster.http(1);
     let wanted = r#"{"name": "anna", "scope": "write", "directory": "home/anna b"}"#;
     let early = http.post("/tokens", wanted).expect(&[201]).text();
-    assert!(early.contains("/home/anna b does not exist yet"), "{early}");
+    assert!(early.contains("created the directory /home/anna b"), "{early}");
     let home = mount.path("home/anna b");
     fs::create_dir_all(home.join("old")).expect("mkdir");
     let token: serde_json::Value = http.post("/tokens", wanted).expect(&[201]).json();
@@ -511,7 +511,7 @@ fn access_is_managed_in_a_browser() {
     browser.click("New token");
     browser.fill("name", "bob");
     browser.fill("owner", "7:8");
-    browser.wait_text("An owner is not a login.");
+    browser.wait_text("the token has the permissions of that user");
     browser.click("Create");
     browser.wait_text("Copy it now");
     let link = browser.script("return document.querySelector('[aria-label=\"Login link\"]').value");
@@ -519,7 +519,6 @@ fn access_is_managed_in_a_browser() {
     assert!(link.as_str().expect("a link").starts_with(&start), "{link}");
     browser.click("Close");
     browser.wait_text("API, read / as 7:8");
-    browser.wait_text("its directory is its only boundary");
     assert!(create("Invite a client", "laptop", "private").starts_with("qfs"));
     browser.wait_text("not joined yet");
     browser.picture("access");

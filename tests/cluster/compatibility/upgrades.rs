@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 
 use crate::databases::fences;
 use crate::manual::examples::programs;
+use crate::s3::access::{create_token, keys_of, text};
 use crate::s3::multipart;
 use crate::setup::machines::{PLUGIN, boot, eventually, invite, run};
 
@@ -126,6 +127,7 @@ fn upgrade(name: &str, replace: impl FnOnce(&Cluster<'_>, &Mount)) {
     cluster.s3(1).put("/bucket", "").expect(&[200]);
     let upload = multipart::create(&cluster.s3(1), "key", &[("x-amz-meta-colour", "red")]);
     let first_part = multipart::part(&cluster.s3(2), &upload, 1, &data);
+    let credentials = OldCredentials::create(&cluster, &old);
 
     cluster.wait_at_rest();
     let chunks = Vec::from_iter(
@@ -175,6 +177,7 @@ fn upgrade(name: &str, replace: impl FnOnce(&Cluster<'_>, &Mount)) {
     assert_fence_works(&cluster, &old);
     assert_same_metadata(&cluster);
     assert_eq!(incarnations(&cluster), before);
+    credentials.assert_upgraded(&cluster);
 }
 
 #[test]
@@ -220,6 +223,53 @@ fn rolling_upgrade_keeps_everything() {
     });
 }
 
+/// Tokens, a link and a public bucket of the previous release.
+struct OldCredentials {
+    plain: Value,
+    owned: Value,
+    link: Value,
+}
+
+impl OldCredentials {
+    fn create(cluster: &Cluster<'_>, mount: &Mount) -> OldCredentials {
+        let script = "mkdir site; cd site; echo first | tee open closed; chmod 644 open; chmod 600 closed; sync .; quorumfs public add site";
+        shell(&cluster.script_in(mount.directory(), script));
+        let http = cluster.http(1);
+        let [plain, owned] = [None, Some("7:8")].map(|owner| {
+            create_token(
+                http,
+                json!({"name": "old", "scope": "read", "s3": true, "owner": owner}),
+            )
+        });
+        let link = http.post("/shares/site/open", "").expect(&[201]).json();
+        OldCredentials { plain, owned, link }
+    }
+
+    /// They differ only as the upgrade notes say.
+    fn assert_upgraded(&self, cluster: &Cluster<'_>) {
+        let s3 = cluster.s3(2);
+        s3.put("/site/open", "second").expect(&[200]);
+        for (token, closed) in [(&self.plain, 200), (&self.owned, 403)] {
+            let s3 = s3.with_keys(keys_of(token));
+            s3.get("/site/open").expect(&[200]);
+            s3.get("/site/closed").expect(&[closed]);
+        }
+        let linked = cluster.http(2).get(&text(&self.link, "path"));
+        assert_eq!(linked.expect(&[200]).text(), "second");
+        // An open node serves everything without credentials.
+        let mut guarded = cluster.command(2);
+        guarded.env("QUORUMFS_OPEN", "false");
+        cluster.kill(2);
+        cluster.start_node_by(2, guarded);
+        wait_for("the public bucket", HANG, || {
+            s3.unsigned()
+                .try_get("/site/open")
+                .is_ok_and(|reply| reply.status == 200)
+        });
+        s3.unsigned().get("/site/closed").expect(&[403]);
+    }
+}
+
 /// Both the upgraded node and an old one offer the newest features of the previous release.
 fn assert_features_work(cluster: &Cluster<'_>) {
     for (slot, defers) in [(1, false), (2, true)] {
@@ -229,7 +279,9 @@ fn assert_features_work(cluster: &Cluster<'_>) {
         http.ask("PUT", "/settings", &settings.to_string()).expect(&[204]);
         assert_eq!(ask(cluster, 3, "/settings")["defer_xattrs"], defers);
         let owned = json!({"name": format!("anna-{slot}"), "scope": "write", "owner": "7:8"});
-        http.post("/tokens", owned.to_string()).expect(&[201]);
+        // The old node would not enforce what a new token promises.
+        http.post("/tokens", owned.to_string())
+            .expect(&[if slot == 1 { 409 } else { 201 }]);
         let removed = cluster.quorumfs(&[slot], &["webhook", "remove"]);
         assert!(removed.status.success(), "{removed:?}");
     }

@@ -117,7 +117,7 @@ fn a_volume_is_shared_by_two_machines_and_outlives_the_plugin() {
         podman volume reload | grep data; podman volume ls; if is_pinned; then false; fi
         podman volume inspect data; is_pinned
         call Mount data one; call Mount data two
-        grep first $data/.snapshots/early/file
+        grep first $data/file; test ! -e $data/.snapshots
         exec 3>>$data/file
         kill -9 $(cat plugin.pid); flock /run/quorumfs-volumes true
         echo second >&3",

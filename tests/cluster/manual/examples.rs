@@ -515,7 +515,7 @@ fn machines_are_set_up_grown_and_replaced_as_the_documents_say() {
     let said = a.run_checked(&block(SECURITY, "TOKEN=$("));
     assert_eq!(said, "plan\n");
     let said = desk.run_checked(&format!(
-        "{admin}\nTOKEN=$(quorumfs token create web --scope write)\n{}",
+        "{admin}\nTOKEN=$(quorumfs token create web --scope write --directory projects)\n{}",
         block(HTTP, "api -T plan.odt")
     ));
     assert!(said.contains("plan\n"), "{said}");

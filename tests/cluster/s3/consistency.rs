@@ -237,8 +237,14 @@ fn prefixes_go_after_recursive_permission_changes() {
     for (bucket, change, left) in [
         ("owner", "chmod 750 . && chown -R 1000:1000 .", &["new/"][..]),
         ("mode", "chmod -R g+ws,o= .", &["new/"]),
+        ("group", "chmod -R g+w .", &["new/"]),
         ("acl", "setfacl -R -m u:1000:rwX,d:u:1000:rwX .", &["new/"]),
         ("private", "chmod 700 old", &["new/", "old/"]),
+        (
+            "public",
+            "chmod 750 old && quorumfs public add /public",
+            &["new/", "old/"],
+        ),
     ] {
         s3.put(&format!("/{bucket}"), "").expect(&[200]);
         for key in ["old/current/link", "new/current/link"] {

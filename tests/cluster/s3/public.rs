@@ -1,5 +1,8 @@
 //! Public buckets, and CORS beside tokens that have buckets of the same name.
 
+use std::fs::{Permissions, set_permissions};
+use std::os::unix::fs::PermissionsExt as _;
+
 use quorumfs_tests::environment::{HANG, binary, wait_for};
 use quorumfs_tests::{Cluster, Sandbox};
 use serde_json::json;
@@ -112,6 +115,10 @@ fn public_bucket_serves_only_its_objects() {
     // The parts are as private in a public bucket that contains theirs.
     quorumfs(&cluster, "public add apps");
     let id = upload.rsplit('=').next().expect("an ID");
+    visitor.get("/apps/bucket/a").expect(&[403]);
+    let mount = cluster.mount();
+    let open = |path: &str| set_permissions(mount.path(path), Permissions::from_mode(0o755)).expect("chmod");
+    open("apps/bucket");
     visitor.get("/apps/bucket/a").expect(&[200]);
     visitor
         .get(&format!("/apps/bucket/.s3-uploads/{id}/00001"))
@@ -120,6 +127,7 @@ fn public_bucket_serves_only_its_objects() {
     // A block holds against an administrator, within a public bucket, and above one.
     app.put("/payroll", "").expect(&[200]);
     app.put("/payroll/a", "private").expect(&[200]);
+    open("apps/payroll");
     visitor.get("/apps/payroll/a").expect(&[200]);
     app.put("/payroll?publicAccessBlock", BLOCK).expect(&[200]);
     visitor.get("/apps/payroll/a").expect_error(403, "AccessDenied");

@@ -194,15 +194,15 @@ fn a_client_inspects_its_mount_and_leaves() {
     run(
         a,
         "quorumfs init 10.99.0.1; quorumfs snapshot schedule --off
+        quorumfs put hosts work/old/gone; quorumfs quota set work --bytes 1MiB
         quorumfs invite desk --mount --directory work >../../desk/home/invitation
-        quorumfs quota set work --bytes 1MiB; quorumfs put hosts work/old/gone
         for name in z y; do echo $name | quorumfs put - work/plan; quorumfs snapshot create $name; done
         quorumfs rm -r work/old; quorumfs snapshot create x",
     );
     run(
         desk,
         r"cp /etc/fstab before; quorumfs join /mnt/work <invitation; chmod 750 /etc/quorumfs; cd /
-        for user in '' 'setpriv --reuid 65534 --regid 65534 --clear-groups'; do
+        for user in '' 'setpriv --reuid 1234 --regid 1234 --clear-groups'; do
           $user quorumfs doctor
           $user quorumfs status | grep '/mnt/work: connected.* of 1.0 MiB'
           test $($user quorumfs history /mnt/work/plan | grep -o './plan.*' | tr -d ' \n') = 'z/planx/plan(current)'
@@ -509,7 +509,7 @@ fn invitations_work_once_and_end() {
     run(
         a,
         r#"fails 403 curl -fsS --noproxy '*' --cacert /etc/quorumfs/ca/ca.pem -X MKCOL -H 'x-quorumfs-owner: 1:1' \
-          -H "Authorization: Bearer $(quorumfs token create writer --scope write)" https://a:8081/dav/gift/"#,
+          -H "Authorization: Bearer $(quorumfs token create writer --scope write --directory /)" https://a:8081/dav/gift/"#,
     );
 
     invite(a, "late --mount --expires 1s", desk);

@@ -219,8 +219,9 @@ fn folder_token_restores_only_its_folder() {
     let mount = cluster.mount();
     let http = cluster.http(1);
     let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
-    run("mkdir -p anna/trip/day; echo secret >other; echo sun >anna/trip/day/a.txt; echo 'Dear all' >anna/letter.txt
-        chmod u+s anna/trip/day/a.txt; mkdir .snapshots/yesterday; rm -r anna/trip; echo oops >anna/letter.txt");
+    run(
+        "mkdir -p anna/trip/day; echo secret >other; echo sun >anna/trip/day/a.txt; echo 'Dear all' >anna/letter.txt",
+    );
     let token_for = |directory: &str| {
         let wanted = format!(r#"{{"name": "a", "scope": "write", "directory": "{directory}"}}"#);
         http.post("/tokens", wanted).expect(&[201]).json::<Value>()["token"]
@@ -229,7 +230,10 @@ fn folder_token_restores_only_its_folder() {
             .to_string()
     };
     let token = token_for("anna");
-    let everywhere = token_for("");
+    let everywhere = token_for("/");
+    run(
+        "chmod u+s anna/trip/day/a.txt; mkdir .snapshots/yesterday; rm -r anna/trip; echo oops >anna/letter.txt",
+    );
     for (token, method, path, body) in [
         (&token, "GET", "/download/.snapshots/yesterday/other", ""),
         (&token, "GET", "/versions/other", ""),
@@ -398,9 +402,9 @@ fn token_cannot_read_history_of_moved_directory() {
     let http = cluster.http(1);
     let script = "mkdir -p anna/report public; echo hidden >anna/report/secret; mkdir .snapshots/then
         rm anna/report/secret; mv anna/report public/; echo shared >public/report/text; mkdir .snapshots/later; rm public/report/text";
-    shell(&cluster.script_in(mount.directory(), script));
     let wanted = r#"{"name": "a", "scope": "write", "directory": "public"}"#;
     let token = http.post("/tokens", wanted).expect(&[201]).json::<Value>()["token"].clone();
+    shell(&cluster.script_in(mount.directory(), script));
     let shown = format!("Bearer {}", token.as_str().expect("a token"));
     let ask = |method, path| {
         let headers = [("Authorization", &shown[..]), ("Destination", "/dav/public/copy")];

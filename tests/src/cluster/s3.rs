@@ -12,7 +12,8 @@ impl Cluster<'_> {
     #[track_caller]
     pub fn s3(&self, slot: usize) -> S3 {
         let keys = self.s3_keys.get_or_init(|| {
-            let fields = json!({"name": "s3-tests", "scope": "write", "s3": true}).to_string();
+            let fields =
+                json!({"name": "s3-tests", "scope": "write", "directory": "/", "s3": true}).to_string();
             let headers = [("content-type", "application/json")];
             let reply = self.request_keys(|http| http.ask_with("POST", "/tokens", &headers, &fields));
             serde_json::from_value(reply.json::<Value>()["s3"].take()).expect("S3 credentials")

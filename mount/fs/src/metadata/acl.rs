@@ -1,7 +1,8 @@
 //! POSIX ACLs: the permissions that a new inode inherits (acl(5), "Object creation and default ACLs"), and
-//! the search permission inside snapshots, which the kernel cannot check.
+//! the permissions inside snapshots, which the kernel cannot check.
 
 use quorumfs_proto::command::{NewInode, NewKind, Target};
+use quorumfs_proto::permissions::{depends_on_acl, permits, permits_everyone};
 use quorumfs_proto::rules::xattrs::inherit;
 use quorumfs_proto::{Acl, AclKind, Attributes, FsError, InodeNumber, Operation, Query};
 
@@ -27,35 +28,23 @@ impl<C: Cluster> Metadata<C> {
         Ok(inherit(&default, inode, Target::Created(0)))
     }
 
-    /// Whether the user `uid` may search `directory`, by the rules of the kernel for an application without
-    /// capabilities.
-    pub(crate) async fn may_search(
+    /// Whether the user `uid` has the `wanted` permissions on `inode`. An unknown user could be anyone, and
+    /// has only those that every user has.
+    pub(crate) async fn permits(
         &self,
-        directory: &Attributes,
-        uid: u32,
+        inode: &Attributes,
+        uid: Option<u32>,
         is_in_group: &(impl Fn(u32) -> bool + Sync),
+        wanted: u16,
     ) -> Result<bool, FsError> {
-        if directory.uid == uid {
-            return Ok(directory.mode & 0o100 != 0);
+        let mut acl = None;
+        if depends_on_acl(inode, uid) {
+            acl = self.acl(inode.inode, AclKind::Access).await?;
         }
-        // The kernel ignores an ACL whose mask is empty.
-        if directory.xattr_count > 0
-            && directory.mode & 0o070 != 0
-            && let Some(acl) = self.acl(directory.inode, AclKind::Access).await?
-        {
-            return Ok(acl.lets_search(uid, directory.gid, is_in_group));
-        }
-        Ok(directory.mode & if is_in_group(directory.gid) { 0o010 } else { 0o001 } != 0)
-    }
-
-    /// Whether every user may search `directory`, whatever their ids and groups.
-    pub(crate) async fn may_everyone_search(&self, directory: &Attributes) -> Result<bool, FsError> {
-        if directory.xattr_count > 0
-            && let Some(acl) = self.acl(directory.inode, AclKind::Access).await?
-        {
-            return Ok(acl.lets_everyone_search());
-        }
-        Ok(directory.mode & 0o111 == 0o111)
+        Ok(match uid {
+            Some(_) => permits(uid, is_in_group, inode, acl.as_ref(), wanted),
+            None => permits_everyone(inode, acl.as_ref(), wanted),
+        })
     }
 
     /// Returns the default ACL of `directory`, or `None` if it has none or no longer exists.

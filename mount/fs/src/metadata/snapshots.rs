@@ -4,8 +4,9 @@
 
 use std::sync::Arc;
 
+use quorumfs_proto::permissions::{READ, SEARCH};
 use quorumfs_proto::snapshot::{EMPTY_LIST_LINKS, Snapshot, SnapshotAction, SnapshotId, UnfinishedMount};
-use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Operation, OperationResult, Query};
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Query};
 
 use crate::Cluster;
 use crate::metadata::Metadata;
@@ -68,6 +69,12 @@ impl<C: Cluster> Snapshots<C> {
         self.metadata.ask(Query::resolve(from, path.to_vec())).await
     }
 
+    /// Whether the local user `uid` may enter `.snapshots`. System accounts may not, because a web server
+    /// would publish and run deleted files. An old NAS has people from 500 on.
+    pub fn admits(&self, uid: u32) -> bool {
+        self.mount.options.shows_snapshots_to_all || !matches!(uid, 1..500 | 900..1000 | 65534)
+    }
+
     /// Whether mkdir and rmdir in `directory` create and delete snapshots. Snapshots cover the whole cluster,
     /// so a mount of a subdirectory must opt in, and a mount token never permits it.
     pub fn manages_snapshots_in(&self, directory: InodeNumber) -> bool {
@@ -101,20 +108,83 @@ impl<C: Cluster> Snapshots<C> {
                 Err(FsError::NotFound | FsError::Stale) => return Err(FsError::AccessDenied),
                 above => above?,
             };
-            let may_pass = match uid {
-                None => self.metadata.may_everyone_search(&above).await?,
-                Some(uid) => {
-                    self.metadata.may_search(&above, uid, &is_in_group).await?
-                        || (is_above_root
-                            && self
-                                .is_bypassed(above.inode.in_present(), uid, &is_in_group)
-                                .await?)
-                }
-            };
+            let may_pass = self.metadata.permits(&above, uid, &is_in_group, SEARCH).await?
+                || (is_above_root
+                    && uid.is_some()
+                    && self
+                        .is_bypassed(above.inode.in_present(), uid, &is_in_group)
+                        .await?);
             if above.inode == inode || !may_pass {
                 return Err(FsError::AccessDenied);
             }
             (inode, parent) = (above.inode, above.parent);
+        }
+        Ok(())
+    }
+
+    /// Returns what has become of `past`, an inode in a snapshot: the same inode if that still exists, and
+    /// otherwise the one that now has its name. `place` is that name, with the successor of its directory.
+    ///
+    /// If it is a directory that has moved, its new ancestors follow it in the result.
+    pub async fn successor(
+        &self,
+        past: InodeNumber,
+        place: Option<(InodeNumber, &Name)>,
+    ) -> Result<Vec<Attributes>, FsError> {
+        let existing = |result: Result<Attributes, FsError>| match result {
+            Err(FsError::NotFound | FsError::Stale | FsError::NotDirectory) => Ok(None),
+            found => found.map(|found| Some(found).filter(|found| found.links > 0)),
+        };
+        let Some(mut found) = existing(self.metadata.attributes(past.in_present()).await)? else {
+            let Some((directory, name)) = place else {
+                return Ok(Vec::new());
+            };
+            let namesake = self.metadata.ask(Query::lookup(directory, name.clone())).await;
+            return Ok(Vec::from_iter(existing(namesake)?));
+        };
+        let has_moved =
+            found.kind == FileKind::Directory && place.is_none_or(|(parent, _)| parent != found.parent);
+        let mut all = vec![found.clone()];
+        while has_moved
+            && ![self.mount.options.root.in_present(), found.parent].contains(&found.inode)
+            && let Some(above) = existing(self.metadata.attributes(found.parent).await)?
+        {
+            all.push(above.clone());
+            found = above;
+        }
+        Ok(all)
+    }
+
+    /// Fails with [`FsError::AccessDenied`] unless today's permissions also let the user `uid` open an inode
+    /// in a snapshot, so that a snapshot does not undo `chmod`. `path` leads to it from the directory `top`,
+    /// and has the inode of each name.
+    pub async fn require_open_today(
+        &self,
+        top: InodeNumber,
+        path: &[(Name, InodeNumber)],
+        wanted: u16,
+        (uid, is_in_group): (Option<u32>, impl Fn(u32) -> bool + Sync),
+    ) -> Result<(), FsError> {
+        let mut directory = None;
+        let names = path.iter().map(|(name, inode)| (Some(name), *inode));
+        let steps = Vec::from_iter([(None, top)].into_iter().chain(names));
+        for (index, (name, inode)) in steps.into_iter().enumerate() {
+            let successors = self.successor(inode, directory.zip(name)).await?;
+            directory = successors.first().map(|today| today.inode);
+            let then = self.metadata.attributes(inode).await?;
+            let permissions = |of: &Attributes| (of.mode, of.uid, of.gid, of.xattr_count);
+            for (position, today) in successors.iter().enumerate() {
+                let wanted = match position {
+                    // The kernel has checked these, also for a user whom the mount does not know.
+                    0 if then.xattr_count == 0 && permissions(today) == permissions(&then) => continue,
+                    0 if today.kind != then.kind => READ,
+                    0 if index == path.len() => wanted,
+                    _ => SEARCH,
+                };
+                if !self.metadata.permits(today, uid, &is_in_group, wanted).await? {
+                    return Err(FsError::AccessDenied);
+                }
+            }
         }
         Ok(())
     }
@@ -124,7 +194,7 @@ impl<C: Cluster> Snapshots<C> {
     async fn is_bypassed(
         &self,
         directory: InodeNumber,
-        uid: u32,
+        uid: Option<u32>,
         is_in_group: &(impl Fn(u32) -> bool + Sync),
     ) -> Result<bool, FsError> {
         let mut above = self.metadata.attributes(self.mount.options.root).await?;
@@ -134,7 +204,7 @@ impl<C: Cluster> Snapshots<C> {
             }
             above = self.metadata.attributes(above.parent).await?;
         }
-        Ok(!self.metadata.may_search(&above, uid, is_in_group).await?)
+        Ok(!self.metadata.permits(&above, uid, is_in_group, SEARCH).await?)
     }
 
     /// Fails with [`FsError::AccessDenied`] for a privileged executable in a snapshot, which may have been

@@ -118,7 +118,7 @@ fn snapshot_grants_no_new_access() {
         mount.directory(),
         "mkdir -p private/moved opened/below team/moved listed/moved
         for d in */*; do echo secret >$d/file; done
-        chmod 700 private opened; chgrp 500 team; chmod 750 team listed; setfacl -m u:8:x,u:9:r,g:500:x listed
+        chmod 700 private opened; chgrp 500 team; chmod 750 team listed; setfacl -m u:1008:x,u:1009:r,g:500:x listed
         cp /usr/bin/id tool; cp tool plain; chmod 4755 tool
         mkdir .snapshots/then
         rm */*/file tool; chmod 755 opened
@@ -127,15 +127,15 @@ fn snapshot_grants_no_new_access() {
         for d in from-private opened/below from-team from-listed; do
             cat $d/.snapshots/then/file
             ls -l $d/.snapshots
-            fails denied as 7 7 cat $d/.snapshots/then/file
+            fails denied as 1007 1007 cat $d/.snapshots/then/file
         done
-        as 7 500 cat from-team/.snapshots/then/file from-listed/.snapshots/then/file
-        as 8 8 cat from-listed/.snapshots/then/file
-        fails denied as 9 500 cat from-listed/.snapshots/then/file
-        as 7 7 --inh-caps +dac_read_search --ambient-caps +dac_read_search cat from-private/.snapshots/then/file
-        fails denied as 7 7 .snapshots/then/tool -u
+        as 1007 500 cat from-team/.snapshots/then/file from-listed/.snapshots/then/file
+        as 1008 1008 cat from-listed/.snapshots/then/file
+        fails denied as 1009 500 cat from-listed/.snapshots/then/file
+        as 1007 1007 --inh-caps +dac_read_search --ambient-caps +dac_read_search cat from-private/.snapshots/then/file
+        fails denied as 1007 1007 .snapshots/then/tool -u
         test -u .snapshots/then/tool
-        test $(as 7 7 .snapshots/then/plain -u) = 7",
+        test $(as 1007 1007 .snapshots/then/plain -u) = 1007",
     );
     // A mount of a subdirectory lets users bypass inaccessible directories above it, even in snapshots, but
     // only while those directories are still its ancestors.
@@ -146,13 +146,13 @@ fn snapshot_grants_no_new_access() {
     for (path, script) in [
         (
             "from-private",
-            "fails denied setpriv --reuid 7 cat .snapshots/then/file",
+            "fails denied setpriv --reuid 1007 cat .snapshots/then/file",
         ),
         (
             "opened/below",
-            "fails denied setpriv --reuid 7 cat .snapshots/then/file",
+            "fails denied setpriv --reuid 1007 cat .snapshots/then/file",
         ),
-        ("private/shared", "setpriv --reuid 7 cat .snapshots/later/file"),
+        ("private/shared", "setpriv --reuid 1007 cat .snapshots/later/file"),
     ] {
         let root = InodeNumber(fs::metadata(mount.path(path)).expect("stat").ino());
         shell_in(
@@ -237,11 +237,11 @@ fn anonymous_caller_enters_only_unrestricted_snapshots() {
         mount.directory(),
         "all='owner group listed public'
         for d in $all; do mkdir -p $d/moved; echo secret >$d/moved/file; done
-        chown 7 owner; chmod 055 owner; chgrp 7 group; chmod 705 group
-        setfacl -m u:7:r listed; setfacl -m u:8:x public
+        chown 1007 owner; chmod 055 owner; chgrp 1007 group; chmod 705 group
+        setfacl -m u:1007:r listed; setfacl -m u:1008:x public
         mkdir .snapshots/then
         for d in $all; do mv $d/moved from-$d; done
-        visit() { setpriv --reuid 7 --regid 7 --clear-groups cat from-$1/.snapshots/then/file; }
+        visit() { setpriv --reuid 1007 --regid 1007 --clear-groups cat from-$1/.snapshots/then/file; }
         for d in owner group listed; do cat from-$d/.snapshots/then/file; fails denied visit $d; done
         visit public",
     );

@@ -12,6 +12,7 @@ use std::path::Path;
 use quorumfs_api::transfer::Details;
 use quorumfs_local::tree::Entry;
 use quorumfs_proto::Acl;
+use quorumfs_proto::permissions::SEARCH;
 use rustix::fs::XattrFlags;
 
 use crate::local::is_root;
@@ -47,7 +48,7 @@ pub(super) fn is_unfinished(live: &Details, saved: &Details) -> bool {
 /// change of a group or an ACL counts.
 pub(super) fn is_wider(new: &Details, old: &Details) -> bool {
     let admits_all =
-        |acl: &[u8]| Acl::decode(acl).is_ok_and(|acl| acl.is_none_or(|acl| acl.lets_everyone_search()));
+        |acl: &[u8]| Acl::decode(acl).is_ok_and(|acl| acl.is_none_or(|acl| acl.grants_everyone(SEARCH)));
     if old.mode & ENTER == ENTER && attribute(old, ACCESS_ACL).is_none_or(admits_all) {
         return false;
     }

@@ -6,8 +6,9 @@ mod unpack;
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use clap::Args;
+use quorumfs_api::files::{MODE_HEADER, NOTICE_HEADER};
 use quorumfs_api_client::{Node, encoded, has_error_code};
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::complain;
@@ -50,7 +51,14 @@ pub fn run(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<()> {
         Some(file) => file.to_path_buf(),
     };
     let bar = progress::of_bytes(response.content_length());
-    save::save(&mut bar.wrap_read(response), &to).or_cannot("write", &to)
+    let mode = header(&response, MODE_HEADER).and_then(|text| u32::from_str_radix(text, 8).ok());
+    let mtime = header(&response, "last-modified").and_then(|text| httpdate::parse_http_date(text).ok());
+    let original = save::Original { mode, mtime };
+    save::save(&mut bar.wrap_read(response), &to, &original).or_cannot("write", &to)
+}
+
+fn header<'a>(response: &'a Response, name: &str) -> Option<&'a str> {
+    response.headers().get(name)?.to_str().ok()
 }
 
 fn print(mut response: Response) -> anyhow::Result<()> {
@@ -74,5 +82,13 @@ fn get_directory(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<(
         );
         return print(response);
     };
-    unpack::unpack(progress::of_bytes(None).wrap_read(response), to).or_cannot("copy to", to)
+    let notice = header(&response, NOTICE_HEADER).map(String::from);
+    let top = unpack::unpack(progress::of_bytes(None).wrap_read(response), to).or_cannot("copy to", to)?;
+    if let Some(notice) = notice.map(|name| top.join(name)).filter(|notice| notice.exists()) {
+        bail!(
+            "the copy lacks files or folders that the token may not read, as {} says",
+            notice.display()
+        );
+    }
+    Ok(())
 }

@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
 use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
-use quorumfs_api::files::OWNER_HEADER;
 use quorumfs_api::identities::{
     AuthorityView, InvitationRequest, InvitationView, InvitedNode, NewInvitation,
 };
@@ -26,7 +25,6 @@ use quorumfs_local::settings::CA_DIRECTORY;
 use quorumfs_local::system;
 use quorumfs_runtime::invitation::Invitation;
 use rcgen::KeyPair;
-use reqwest::Method;
 use serde_json::json;
 
 use super::tls;
@@ -338,22 +336,11 @@ fn mount(node: &Node, name: &str, wanted: &InviteArgs, mut form: Form) -> anyhow
     }
 }
 
-/// Creates `directory` for `owner`. Missing parents belong to the owner of the directory above them.
+/// Creates `directory` for `owner`, closed to others. Missing parents belong to the owner of the directory
+/// above them.
 fn make_directory(node: &Node, directory: &str, owner: Option<&str>) -> anyhow::Result<()> {
-    let path = encoded(directory);
-    if let Some(owner) = owner {
-        if let Some((parent, _)) = path.rsplit_once('/') {
-            files::make_directory(node, parent)?;
-        }
-        node.send_with(
-            &Method::from_bytes(b"MKCOL")?,
-            &format!("/dav/{path}/"),
-            |request| request.header(OWNER_HEADER, owner),
-        )?;
-    } else {
-        files::make_directory(node, &path)?;
-    }
-    complain!("created the directory /{directory}");
+    files::make_directory_with(node, &encoded(directory), Some(files::CLOSED_MODE), owner)?;
+    complain!("created the directory /{directory}, which is closed to other users");
     Ok(())
 }
 

@@ -1,24 +1,30 @@
-//! `quorumfs put`: uploads a file or directory.
+//! `quorumfs put`: uploads a file or directory, with its permissions and modification times.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::ensure;
 use clap::Args;
 use indicatif::ProgressBar;
-use quorumfs_api_client::files::make_directory;
+use quorumfs_api::files::{MODE_HEADER, MTIME_HEADER};
+use quorumfs_api_client::files::{make_directory_with, set_properties};
 use quorumfs_api_client::{Node, encoded};
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::complain;
 use quorumfs_local::progress;
 use reqwest::blocking::Body;
+use reqwest::header::HeaderMap;
 
 /// The number of concurrent uploads. Each small file waits for a commit, and concurrent uploads share
 /// commits.
 const UPLOADS_MAX: usize = 8;
+/// The beginning of the year 10000, which an HTTP date cannot express.
+const HTTP_SECONDS_END: u64 = 253_402_300_800;
 
 #[derive(Debug, Args)]
 pub struct PutArgs {
@@ -34,7 +40,7 @@ pub fn run(node: &Node, from: &Path, to: &str) -> anyhow::Result<()> {
     let mut to = encoded(to);
     if from.as_os_str() == "-" {
         return node
-            .upload(&format!("/upload/{to}"), Body::new(io::stdin()))
+            .upload(&format!("/upload/{to}"), HeaderMap::new(), Body::new(io::stdin()))
             .map(drop);
     }
     if to.is_empty() || to.ends_with('/') {
@@ -56,21 +62,29 @@ pub fn run(node: &Node, from: &Path, to: &str) -> anyhow::Result<()> {
 fn put_file(node: &Node, file: &Path, to: &str, bar: &ProgressBar) -> anyhow::Result<()> {
     let content = File::open(file).or_cannot("read", file)?;
     let about = content.metadata().or_cannot("read", file)?;
-    // The length of a pipe or a device is not known.
+    let mut headers = HeaderMap::new();
+    // A pipe or a device has no known length, and its mode says nothing about its data.
     let body = if about.is_file() {
+        headers.insert(MODE_HEADER, format!("{:03o}", about.mode() & 0o777).try_into()?);
+        headers.insert(MTIME_HEADER, about.mtime().into());
         Body::sized(bar.wrap_read(content), about.len())
     } else {
         Body::new(content)
     };
-    node.upload(&format!("/upload/{to}"), body).map(drop)
+    node.upload(&format!("/upload/{to}"), headers, body).map(drop)
 }
 
 fn put_directory(node: &Node, top: &Path, to: &str, bar: &ProgressBar) -> anyhow::Result<()> {
     let mut files = Vec::new();
+    let mut made = Vec::new();
     let mut skipped = 0;
     let mut directories = vec![(top.to_path_buf(), to.trim_end_matches('/').to_string())];
     while let Some((directory, to)) = directories.pop() {
-        let found_before = files.len() + directories.len();
+        let about = directory.metadata().or_cannot("read", &directory)?;
+        // A private directory must not be open to others while it is filled.
+        if let Some(mode) = make_directory_with(node, &to, Some(about.mode() & 0o3777 | 0o700), None)? {
+            made.push((directory.clone(), to.clone(), about, mode));
+        }
         for entry in directory.read_dir().or_cannot("read", &directory)? {
             let entry = entry.or_cannot("read", &directory)?;
             let below = format!("{to}/{}", encoded(entry.file_name().as_bytes()));
@@ -87,18 +101,35 @@ fn put_directory(node: &Node, top: &Path, to: &str, bar: &ProgressBar) -> anyhow
                 }
             }
         }
-        // Uploads create their parent directories, so only empty directories need a request of their own.
-        if files.len() + directories.len() == found_before {
-            make_directory(node, &to)?;
-        }
     }
     put_files(node, &files, bar)?;
+    for (directory, to, about, mode) in made.iter().rev() {
+        finish_directory(node, to, about, *mode).or_cannot("upload", directory)?;
+    }
     ensure!(
         skipped == 0,
         "symbolic links and special files were skipped ({skipped}); everything else was copied. Use `cp -a` into a \
          mount to preserve them"
     );
     Ok(())
+}
+
+/// Gives the new directory `to` the time of its original, and takes from its `mode` what that denies its
+/// owner.
+fn finish_directory(node: &Node, to: &str, original: &Metadata, mode: u32) -> anyhow::Result<()> {
+    let mut properties = String::new();
+    if let Ok(time @ 0..HTTP_SECONDS_END) = u64::try_from(original.mtime()) {
+        let date = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(time));
+        properties += &format!("<D:getlastmodified>{date}</D:getlastmodified>");
+    }
+    if original.mode() & 0o700 != 0o700 {
+        properties += &format!("<Q:mode>{:o}</Q:mode>", mode & (original.mode() | 0o077) & 0o777);
+    }
+    if properties.is_empty() {
+        Ok(())
+    } else {
+        set_properties(node, to, &properties)
+    }
 }
 
 /// Uploads `files` concurrently, stopping at the first failure.

@@ -16,6 +16,10 @@ pub struct ShareArgs {
     /// Time until the link expires, such as 30m, 12h, 7d, 4w or 1y.
     #[arg(long = "expires", value_name = "DURATION", default_value = "7d", value_parser = link_seconds)]
     pub seconds: u64,
+    /// Serve whatever has this path later. By default, the link follows its file when that moves, and ends
+    /// when it is replaced or deleted.
+    #[arg(long)]
+    pub follow: bool,
 }
 
 pub fn run(node: &Node, wanted: &ShareArgs, json: bool) -> anyhow::Result<()> {
@@ -26,16 +30,15 @@ pub fn run(node: &Node, wanted: &ShareArgs, json: bool) -> anyhow::Result<()> {
     let route = format!("/shares/{}", encoded(&wanted.path));
     let request = ShareRequest {
         seconds: Some(wanted.seconds),
+        follow: wanted.follow,
     };
     present(&node.post(&route, &request)?, json, |made: NewShare| {
         say!("{}", made.url);
-        let ending = match made.token_id {
-            Some(id) => format!("or until the token {id} is revoked"),
-            None => "on nodes that require no token".to_string(),
-        };
+        let place = made.token_id.map_or(", on nodes that require no token", |_| "");
         complain!(
-            "anybody can use this link until {}, {ending}",
-            local_time::shown(&made.expires)
+            "anybody can use this link until {}{place}; `quorumfs token revoke {}` ends it",
+            local_time::shown(&made.expires),
+            made.id
         );
     })
 }

@@ -7,6 +7,7 @@
 //! - The command keeps no state, and a repetition does only what is left.
 //! - A step that fails is reported, and does not keep the others from being tried.
 
+mod descent;
 mod plan;
 
 use std::io::IsTerminal as _;
@@ -43,6 +44,10 @@ pub struct StolenArgs {
     /// certificates until they are renewed.
     #[arg(long, value_name = "TIME")]
     pub at: Option<String>,
+    /// Accept a credential that was created through the machine, by the ID that the command has listed. It
+    /// may be repeated.
+    #[arg(long, value_name = "ID", value_delimiter = ',')]
+    pub keep: Vec<String>,
     /// Do not ask.
     #[arg(long)]
     pub yes: bool,
@@ -58,7 +63,9 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
         .map(|seconds| Timestamp::from_second(seconds.into()))
         .transpose()?;
     let node = Node::of(connection)?;
-    let plan = Inventory::read(&node)?.plan(&wanted.machine)?;
+    let inventory = Inventory::read(&node)?;
+    let mut plan = inventory.plan(&wanted.machine)?;
+    let ancestors = descent::extend(&mut plan, &inventory, since, &wanted.keep);
     let thefts: TheftsView = node.get("/thefts")?;
     let machines = thefts.machines.iter();
     let is_this = |name: &str| name == wanted.machine || is_same_host(name, &plan.name);
@@ -116,8 +123,10 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
         }
     }
     if has_work {
-        // A repetition finds the machine by its ID, after its credentials and their names are gone.
-        for name in plan.machines.iter().filter_map(|own| own.id.clone()) {
+        // A repetition finds the machine and the creators among its tokens by their IDs, after those tokens
+        // are gone.
+        let machines = plan.machines.iter().filter_map(|own| own.id.clone());
+        for name in machines.chain(ancestors) {
             let by_id = TheftRequest {
                 name,
                 stolen_unix_s,

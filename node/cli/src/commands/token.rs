@@ -2,7 +2,7 @@
 
 mod s3_keys;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use clap::Subcommand;
 use itertools::Itertools as _;
 use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
@@ -10,8 +10,9 @@ use quorumfs_api_client::tokens::create;
 use quorumfs_api_client::{Node, decode, encoded, present};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::{print, printable, say, text_table};
+use reqwest::Method;
 
-use crate::credentials::{self, access, owner_suffix};
+use crate::credentials::{self, access, owner_suffix, reach};
 
 #[derive(Debug, Subcommand)]
 pub enum TokenAction {
@@ -33,11 +34,13 @@ pub enum TokenAction {
         /// Permissions to grant. The default is read, or write with --mount or --s3.
         #[arg(long, value_enum)]
         scope: Option<ScopeArg>,
-        /// Make this user and group the owner of everything that is created with the token. This is not a
-        /// login: only --scope and --directory limit which files it can reach.
+        /// Act as this user and group: they own what is created with the token, and their permissions apply
+        /// unless the scope is admin.
         #[arg(long, value_name = "UID:GID")]
         owner: Option<String>,
-        /// Restrict the token to this directory tree. By default, it is unrestricted.
+        /// Restrict the token to this directory tree, which is created if necessary; `/` for all files.
+        /// Without this, --owner or the scope admin, an API token reaches only the top-level directories that
+        /// it creates.
         #[arg(long)]
         directory: Option<String>,
         /// Number of days until the token expires. By default, it never expires.
@@ -53,9 +56,16 @@ pub enum TokenAction {
         #[arg(long, value_enum, default_value = "env")]
         format: S3Format,
     },
-    /// List all tokens, without their secrets.
+    /// List all tokens and share links, without their secrets.
     List,
-    /// Revoke tokens.
+    /// Add a top-level directory to a token that reaches only its own.
+    Grant {
+        /// Token name or ID, as shown by `token list`.
+        id: String,
+        /// The directory. It is created if it does not exist.
+        directory: String,
+    },
+    /// Revoke tokens or share links.
     Revoke {
         /// Token names or IDs, as shown by `token list`.
         #[arg(required = true)]
@@ -132,6 +142,10 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
                 None if *mount || s3.is_some() => Scope::Write,
                 Some(ScopeArg::Read) | None => Scope::Read,
             };
+            ensure!(
+                !link || directory.is_some() || owner.is_some() || scope == Scope::Admin,
+                "a login link needs files to show: add --directory (`/` for all), --owner or --scope admin"
+            );
             let wanted = TokenRequest {
                 name: name.clone(),
                 scope,
@@ -163,6 +177,10 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
                     say!("/{}", printable(&path));
                 }
             })?
+        }
+        TokenAction::Grant { id, directory } => {
+            let name = encoded(directory.trim_matches('/')).replace('/', "%2F");
+            node.send(&Method::PUT, &format!("{}/directories/{name}", url_of(node, id)?))?;
         }
         TokenAction::S3 { id, format } => {
             let token = id.as_ref().map(|name| url_of(node, name)).transpose()?;
@@ -228,7 +246,7 @@ fn list(tokens: Vec<TokenView>) {
             token.id.clone(),
             token.scope.clone(),
             ends.unwrap_or("never").into(),
-            format!("/{}", token.directory),
+            reach(token),
             label(token),
         ]
     });

@@ -105,6 +105,10 @@ pub enum AdminRequest {
     SetContactKey(TokenId, Sha256),
     /// Replaces or removes the cluster's webhook.
     SetWebhook(Option<String>),
+    /// Creates an API token that reaches only its own directories.
+    SetLimitedToken(TokenId, Token),
+    /// Creates or removes a share link, given its issuer and its ID.
+    SetLink(TokenId, TokenId, Option<quorumfs_metadata::Link>),
 }
 
 impl AdminRequest {

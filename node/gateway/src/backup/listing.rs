@@ -53,7 +53,7 @@ pub(crate) async fn list_for_backup(caller: Caller, uri: Uri) -> Result<Response
 
 async fn overview(source: &Source) -> Result<Overview, ApiError> {
     let access = &source.access;
-    let home = Arc::clone(&source.access.caller.home);
+    let home = Arc::clone(&source.access.caller.rights.home);
     let read_facts = Arc::clone(&access.caller.service.node.backup_facts);
     let top = source.top.inode.in_present();
     let facts = quorumfs_runtime::blocking(move || read_facts(top)).await;

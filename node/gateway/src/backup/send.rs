@@ -89,9 +89,9 @@ pub(crate) async fn send(caller: Caller, uri: Uri, headers: HeaderMap) -> Result
     let reuses = headers.get(ACCEPT).is_some_and(|accepted| accepted == FORMAT_2);
     let progress = Arc::clone(&caller.progress);
     let access = caller.access().await?;
-    let snapshot = access.snapshot(&name).await?;
+    let snapshot = access.readable_snapshot(&name).await?;
     let since = match since {
-        Some(since) => Some(access.snapshot(&since).await?),
+        Some(since) => Some(access.readable_snapshot(&since).await?),
         None => None,
     };
     let sender = Sender {

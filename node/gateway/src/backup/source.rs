@@ -31,9 +31,9 @@ pub(super) struct Source {
 impl Source {
     pub(super) async fn of(caller: Caller, uri: &Uri) -> Result<Source, ApiError> {
         let name = named_in(uri)?;
-        let home = Arc::clone(&caller.home);
+        let home = Arc::clone(&caller.rights.home);
         let access = caller.access().await?;
-        let snapshot = access.snapshot(&name).await?;
+        let snapshot = access.readable_snapshot(&name).await?;
         // An excluded directory looks empty, and a backup of it must not count as a success.
         if Omitted::of(&access, Some(snapshot.id)).await?.covers(&home) {
             return Err(lacks_excluded(&home));

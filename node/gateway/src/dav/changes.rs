@@ -1,5 +1,5 @@
 //! MKCOL, DELETE, MOVE and COPY. Each of the first three is a single atomic command, regardless of the size
-//! of the directory.
+//! of the directory, unless a checked user removes a tree.
 //!
 //! COPY transfers no file data: the copy shares the source's chunks, so a tree takes a few commands per
 //! hundred files. The copy is built detached from the namespace and linked in by the last command. It
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
-use quorumfs_api::files::OWNER_HEADER;
+use quorumfs_api::files::{MODE_HEADER, OWNER_HEADER};
 use quorumfs_client::Client;
 use quorumfs_fs::{Destination, Detached, NewFile};
 use quorumfs_proto::command::{
@@ -22,14 +22,14 @@ use quorumfs_proto::command::{
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::query::DirectoryEntry;
 use quorumfs_proto::scope::Owner;
-use quorumfs_proto::upload_modes::TEAM_UMASK;
+use quorumfs_proto::upload_modes::{TEAM_UMASK, mode_of_copy};
 use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Operation, Outcome};
 
 use super::resource::{Resource, destination};
 use super::syntax::headers::{Depth, overwrite};
 use super::{Call, bad_header};
 use crate::files::access::{
-    ATTEMPTS_MAX, Access, OpenFile, Xattrs, changed_each_time, fs_result, if_present, is_outdated,
+    ATTEMPTS_MAX, Access, OpenFile, Unlinked, Xattrs, changed_each_time, fs_result, if_present, is_outdated,
     unless_outdated,
 };
 use crate::files::conditional::{Entry, Guard, Version};
@@ -40,6 +40,8 @@ use crate::files::entries::Entries;
 use crate::files::error::{ApiError, CallError, ErrorCode};
 use crate::files::locate::display_names;
 use crate::files::omitted::{Omitted, would_lose_excluded};
+use crate::rest::upload::client_mode;
+use quorumfs_proto::permissions::READ;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transfer {
@@ -71,15 +73,21 @@ impl Call {
             return Err(exists_already(&resource.names));
         }
         let (entry, parent) = self.entry(&resource).await?;
-        self.access.caller.owner = owner.or(self.access.caller.owner);
+        self.access.caller.rights.owner = owner.or(self.access.caller.rights.owner);
+        let mode = client_mode(&self.headers)?;
         let confirmation = owner.map(|owner| [(OWNER_HEADER, owner.to_string())]);
         let guard = self.guard(&resource).await?;
         let required = guard.requirements(&entry, PathUse::Adds)?;
         let made = self
             .access
-            .create(&parent, entry.name(), NewKind::Directory, required);
+            .create(&parent, entry.name(), (NewKind::Directory, mode), required);
         match fs_result(made.await)? {
-            Ok(_) => Ok((StatusCode::CREATED, confirmation, ()).into_response()),
+            Ok(made) => Ok((
+                StatusCode::CREATED,
+                confirmation,
+                [(MODE_HEADER, format!("{:03o}", made.mode))],
+            )
+                .into_response()),
             Err(FsError::Exists) => Err(exists_already(&resource.names)),
             Err(other) => Err(other.into()),
         }
@@ -126,7 +134,7 @@ impl Call {
         }
         let to = self.resource(to).await?;
         reject_overlap(&from.names, &to.names)?;
-        let omitted = Omitted::in_source(&self.access, source.inode).await?;
+        let mut omitted = Omitted::in_source(&self.access, source.inode).await?;
         if let Some(replaced) = &to.found
             && may_replace
             && source.inode.is_past()
@@ -139,6 +147,9 @@ impl Call {
                 return Err(would_lose_excluded(&to.names));
             }
         }
+        omitted
+            .hide_unlisted(&self.access, source.inode, &from.names)
+            .await?;
         let excluded = omitted.headers(source.inode);
         let paths = SourceAndDestination {
             from,
@@ -202,20 +213,24 @@ impl Call {
 
     /// Performs the copy. Returns `true` if the destination did not exist before.
     async fn copy(self, paths: SourceAndDestination, depth: Depth) -> Result<bool, ApiError> {
-        let listed = self
-            .access
-            .caller
-            .service
-            .copies
-            .begin(&paths.from.names, &paths.to.names)?;
+        let listed = self.access.caller.service.copies.begin(
+            &self.access.caller.rights,
+            &paths.from.names,
+            &paths.to.names,
+        )?;
         // Use a separate task, so that the copy continues if the client disconnects.
         let copied = quorumfs_runtime::spawn(async move {
             let source = paths.from.existing()?.clone();
-            let (_, parent) = self.destination_entry(&paths).await?;
+            self.access.require(&source, READ).await?;
+            let (into, parent) = self.destination_entry(&paths).await?;
+            self.access
+                .decide(&[into.linking(Target::Created(0), IfExists::Refuse)])
+                .await?;
             let default_acl = self.access.default_acl(&parent).await?;
             let running = Running {
                 owner: self.access.owner_in(&parent),
                 is_for_team: self.access.umask_in(&parent).await? == TEAM_UMASK,
+                filling: self.access.clone().building(),
                 call: self,
                 listed,
                 parent: parent.inode,
@@ -271,6 +286,8 @@ fn exists_already(names: &[Name]) -> ApiError {
 /// A copy in progress.
 struct Running {
     call: Call,
+    /// The access with which the copy is filled.
+    filling: Access,
     listed: Arc<CopyProgress>,
     /// The destination's parent directory.
     parent: InodeNumber,
@@ -347,18 +364,13 @@ impl Running {
                         before,
                         existing: IfExists::Open,
                     };
-                    let linked = call.access.change(move |filesystem| async move {
-                        filesystem.link_into(handle, new, destination).await
-                    });
-                    linked.await.map(drop)
+                    call.access
+                        .link(Unlinked::File(handle), new, destination)
+                        .await
+                        .map(drop)
                 }
                 Unnamed::Tree(tree) => {
-                    before.push(Operation::Link {
-                        inode: Target::Inode(tree.inode),
-                        parent: Target::Inode(into.parent),
-                        name: into.name(),
-                        existing: IfExists::Refuse,
-                    });
+                    before.push(into.linking(Target::Inode(tree.inode), IfExists::Refuse));
                     call.access.apply(before).await.map(drop)
                 }
             };
@@ -377,7 +389,7 @@ impl Running {
     async fn copy_file(&self, source: &Attributes) -> Result<Unnamed, ApiError> {
         let access = &self.call.access;
         let new = NewFile {
-            mode: self.mode_for(source),
+            mode: mode_of_copy(source.mode, self.is_for_team),
             umask: 0,
             uid: self.owner.uid,
             gid: self.owner.gid,
@@ -405,13 +417,6 @@ impl Running {
         ))
     }
 
-    /// Returns the permissions of a copy. A team may write what the owner could write and the group could
-    /// read, so private and read-only entries stay so.
-    fn mode_for(&self, source: &Attributes) -> u16 {
-        let is_shared = self.is_for_team && source.mode & 0o240 == 0o240;
-        source.mode & 0o777 | if is_shared { 0o020 } else { 0 }
-    }
-
     /// Returns the ACL that a copy inherits from the destination directory, unless `source` has its own among
     /// its `xattrs`.
     fn inherited_acl(&self, source: &Attributes, xattrs: &Xattrs, kind: AclKind) -> Option<Acl> {
@@ -425,12 +430,12 @@ impl Running {
 
     /// Copies a directory, recursively if `depth` is infinity.
     async fn copy_tree(&self, source: &Attributes, depth: Depth) -> Result<Detached<Client>, ApiError> {
-        let access = &self.call.access;
-        let place = self.parent;
-        let new = self.new_inode(NewKind::Directory, source);
-        let tree = access
-            .change(move |filesystem| async move { filesystem.create_detached(place, new).await })
-            .await?;
+        let create = Operation::CreateDetached {
+            parent: Target::Inode(self.parent),
+            inode: self.new_inode(NewKind::Directory, source),
+        };
+        let (_, mut made) = self.call.access.apply_detached(vec![create]).await?;
+        let tree = made.pop().ok_or(FsError::Io)?;
         self.copy_xattrs(source, tree.inode).await?;
         self.listed.count(1, 0);
         if depth == Depth::Infinity {
@@ -509,17 +514,17 @@ impl Copier for Running {
     }
 
     fn access(&self) -> &Access {
-        &self.call.access
+        &self.filling
     }
 
     async fn apply(&self, operations: Vec<Operation>) -> Result<Outcome, CallError> {
-        self.call.access.apply(operations).await
+        self.filling.apply(operations).await
     }
 
     fn new_inode(&self, kind: NewKind, source: &Attributes) -> NewInode {
         NewInode {
             kind,
-            mode: self.mode_for(source),
+            mode: mode_of_copy(source.mode, self.is_for_team),
             uid: self.owner.uid,
             gid: self.owner.gid,
         }

@@ -10,6 +10,7 @@ use axum::http::StatusCode;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use axum::response::{IntoResponse as _, Response};
 use futures::{Stream, StreamExt as _, stream};
+use quorumfs_proto::permissions::LIST;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
 
 use super::properties::Propfind;
@@ -20,7 +21,7 @@ use super::syntax::responses::{BEGIN, END};
 use super::syntax::xml::escaped;
 use super::{Call, bad_header, xml};
 use crate::connections::monitored_body;
-use crate::files::access::{Access, if_present};
+use crate::files::access::{Access, if_present, if_visible};
 use crate::files::budget::{ENTRY_BYTES, Purpose};
 use crate::files::entries::{Entries, STREAMED_LISTING_BYTES, StreamedPages};
 use crate::files::error::ApiError;
@@ -69,6 +70,7 @@ impl Call {
         if depth == Depth::Zero || found.kind != FileKind::Directory {
             return Ok(xml(StatusCode::MULTI_STATUS, first + END));
         }
+        self.access.require(&found, LIST).await?;
         let top = DirectoryCursor::new(resource.names, found.inode);
         let body = self
             .start_body(responses(self.access.clone(), propfind, first, top, depth))
@@ -127,8 +129,9 @@ fn responses(
                 open.push(DirectoryCursor::new(names, inode));
                 continue;
             }
-            // A directory that was removed concurrently has no more entries.
-            let Some(page) = if_present(cursor.entries.next_page(&StreamedPages(&access)).await)?.flatten() else {
+            // A directory that was removed concurrently, or that the client may not list, has no more
+            // entries.
+            let Some(page) = if_visible(cursor.entries.next_page(&StreamedPages(&access)).await)?.flatten() else {
                 open.pop();
                 continue;
             };

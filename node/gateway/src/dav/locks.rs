@@ -46,9 +46,7 @@ impl KnownLocks {
     /// Queries the unexpired locks that affect `path` or its descendants.
     pub(super) async fn of(access: &Access, path: &[Name]) -> Result<KnownLocks, ApiError> {
         let now = Timestamp::from(SystemTime::now());
-        let path = path.to_vec();
-        let locks = access.call(|filesystem| async move { filesystem.path_locks(path).await });
-        let mut locks = locks.await?;
+        let mut locks = access.path_locks(path.to_vec()).await?;
         locks.retain(|locked| locked.lock.expires > now);
         Ok(KnownLocks { locks, now })
     }
@@ -90,9 +88,13 @@ pub(super) async fn describe_lock_conflict(
             let around = KnownLocks::of(access, directory).await.unwrap_or_default().locks;
             known.extend(around.into_iter().filter(|locked| locked.path == directory));
         }
+        let depth = path.len();
         let Some(LockedPath { path, lock }) = known.first() else {
             continue;
         };
+        if !access.would_list(depth, path).await.unwrap_or(false) {
+            continue;
+        }
         let owner = owner_text(std::str::from_utf8(&lock.owner).unwrap_or_default());
         let by = if owner.is_empty() {
             "an anonymous client".to_string()
@@ -219,7 +221,9 @@ impl Call {
                     let (entry, parent) = self.entry(&resource).await?;
                     let mut then = guard.requirements(&entry, PathUse::Adds)?;
                     then.push(take);
-                    let made = self.access.create(&parent, entry.name(), NewKind::File, then);
+                    let made = self
+                        .access
+                        .create(&parent, entry.name(), (NewKind::File, None), then);
                     fs_result(made.await)?.map(|_| StatusCode::CREATED)
                 }
             };
@@ -278,7 +282,7 @@ impl Call {
     async fn change_lock(&self, path: Vec<Name>, action: PathLockAction) -> Result<(), ApiError> {
         // A client whose API token is restricted to a directory can discover the token of a lock on an
         // ancestor of that directory, but must not refresh or release that lock.
-        if path.len() < self.access.caller.home.len() {
+        if path.len() < self.access.caller.rights.home.len() {
             let message = "the lock is on a parent of the directory to which the API token is restricted";
             return Err(ErrorCode::NotPermitted.because(message));
         }

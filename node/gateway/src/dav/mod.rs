@@ -3,7 +3,8 @@
 //!
 //! Each modifying method takes effect through a single command, so it is atomic even if a node or the client
 //! fails. Its preconditions and lock checks are part of that command; see
-//! [`crate::files::conditional::Guard`].
+//! [`crate::files::conditional::Guard`]. The exception is a tree that a checked user removes, which goes
+//! entry by entry.
 //!
 //! GET and PUT reuse the handlers of `/download/` and `/upload/`. Symbolic links are hidden, because a client
 //! would resolve them on its own machine. A new entry gets the same owner as an upload.
@@ -25,13 +26,14 @@ pub mod syntax;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::header::{ALLOW, CONTENT_TYPE, ETAG, HeaderName, HeaderValue};
+use axum::http::header::{ALLOW, CONTENT_TYPE, ETAG, HeaderValue};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use http_body_util::Limited;
-use quorumfs_api::files::OWNER_HEADER;
+use quorumfs_api::files::{MTIME_HEADER, OWNER_HEADER};
+use quorumfs_proto::FileKind;
+use quorumfs_proto::permissions::LIST;
 use quorumfs_proto::scope::Owner;
-use quorumfs_proto::{FileKind, Timestamp};
 
 use self::syntax::headers::Depth;
 use self::syntax::xml::BadXml;
@@ -54,9 +56,6 @@ const XML_BYTES_MAX: usize = 256 << 10;
 
 /// The supported methods, in the order in which the RFCs define them.
 const METHODS: &str = "OPTIONS, GET, HEAD, PUT, DELETE, PROPFIND, PROPPATCH, MKCOL, COPY, MOVE, LOCK, UNLOCK";
-
-/// The header in which a client supplies a file's modification time, in Unix seconds.
-const MTIME: HeaderName = HeaderName::from_static("x-oc-mtime");
 
 /// A request in progress.
 struct Call {
@@ -104,6 +103,7 @@ impl Call {
         match request.method().as_str() {
             "GET" | "HEAD" => match &resource.found {
                 Some(found) if found.kind == FileKind::Directory => {
+                    self.access.require(found, LIST).await?;
                     self.index(resource.names, found.inode, request.method() == "HEAD")
                         .await
                 }
@@ -111,7 +111,7 @@ impl Call {
                     let path =
                         FilePath::from_names(resource.names).ok_or_else(|| locate::is_directory(&[]))?;
                     let (head, _) = request.into_parts();
-                    download_from(self.access.caller, path, head, Description::ByName).await
+                    download_from(self.access, path, head, Description::ByName).await
                 }
             },
             "PUT" => self.put(resource, request).await,
@@ -139,30 +139,15 @@ impl Call {
     async fn put(self, resource: resource::Resource, request: Request) -> Result<Response, ApiError> {
         let guard = self.guard(&resource).await?;
         let path = FilePath::from_names(resource.names).ok_or_else(|| locate::is_directory(&[]))?;
-        let mtime = self.client_mtime();
-        let stored = upload::store(
-            self.access.caller,
-            request,
-            &path,
-            guard,
-            Parents::Required,
-            mtime,
-        );
+        let mtime = upload::client_mtime(&self.headers);
+        let stored = upload::store(self.access.caller, request, &path, guard, Parents::Required);
         let (stored, _) = stored.await?;
         let response = if stored.is_new {
             upload::created(&path, &stored)
         } else {
             (StatusCode::NO_CONTENT, [(ETAG, etag(&stored.attributes))]).into_response()
         };
-        Ok((mtime.map(|_| [(MTIME, "accepted")]), response).into_response())
-    }
-
-    /// Returns the modification time that the client supplied, if any.
-    fn client_mtime(&self) -> Option<Timestamp> {
-        let value = self.headers.get(MTIME)?.to_str().ok()?;
-        let seconds: f64 = value.trim().parse().ok()?;
-        // Most clients do not preserve fractions of a second anyway.
-        (seconds.is_finite() && seconds.abs() < 1e12).then(|| Timestamp::from_seconds(seconds.floor() as i64))
+        Ok((mtime.map(|_| [(MTIME_HEADER, "accepted")]), response).into_response())
     }
 
     /// Returns a header's value. Fails with 400 if it is not UTF-8.

@@ -3,17 +3,20 @@
 //!
 //! A dead property is stored in the extended attribute `user.webdav:{namespace}name`, whose value is the XML
 //! element that the client sent. It is therefore copied, moved and removed with its file, and is visible
-//! through a mount. Setting a modification or access time property changes the inode's timestamp.
+//! through a mount. Setting a modification or access time property changes the inode's timestamp, and setting
+//! `mode` its permissions.
 
 use std::collections::{BTreeSet, HashSet};
 
+use crate::rest::upload::parse_mode;
 use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
+use quorumfs_api::files::PROPERTY_NAMESPACE;
 use quorumfs_api::time::rfc3339;
 use quorumfs_proto::command::{AttributeChanges, SetTime, Target, XattrMode};
 use quorumfs_proto::path_lock::PathUse;
-use quorumfs_proto::{Attributes, FileKind, FsError, Name, Operation, XattrName};
+use quorumfs_proto::{Attributes, FileKind, FsError, Name, Operation, Query, XattrName};
 
 use super::locks::KnownLocks;
 use super::resource::{Resource, url_of};
@@ -21,7 +24,7 @@ use super::syntax::bodies::{PropertyChange, WantedProperties, property_changes};
 use super::syntax::responses::{BEGIN, END, Properties};
 use super::syntax::xml::{DAV, XmlName, escaped, stored_element};
 use super::{Call, xml};
-use crate::files::access::{ATTEMPTS_MAX, Access, changed_each_time, fs_result, is_outdated};
+use crate::files::access::{ATTEMPTS_MAX, Access, changed_each_time, fs_result, if_present, is_outdated};
 use crate::files::conditional::etag;
 use crate::files::error::{ApiError, CallError};
 use crate::files::times;
@@ -161,10 +164,7 @@ impl Propfind {
             "lockdiscovery" => Some(self.locks.describe(names)),
             "supportedlock" => Some(SUPPORTED_LOCKS.to_string()),
             local if is_directory && SPACE.contains(&local) => {
-                let inode = found.inode;
-                let space = access
-                    .call(|filesystem| async move { filesystem.free_space(inode).await })
-                    .await?;
+                let space = access.free_space(found.inode).await?;
                 let bytes = match local {
                     "quota-available-bytes" => space.available_bytes,
                     _ => space.capacity_bytes.saturating_sub(space.free_bytes),
@@ -178,7 +178,7 @@ impl Propfind {
 
 /// Returns a file's dead properties as XML elements.
 async fn client_properties(access: &Access, found: &Attributes) -> Result<Vec<(XmlName, String)>, CallError> {
-    let all = access.xattrs_unless_removed(found).await?;
+    let all = if_present(access.xattrs(found).await)?.unwrap_or_default();
     let property = |(name, value): (XattrName, Bytes)| {
         // An application can set any extended attribute through a mount, and must not be able to forge a live
         // property.
@@ -209,10 +209,24 @@ fn xattr_name(name: &XmlName) -> Option<XattrName> {
     XattrName::new(text.into_bytes()).ok()
 }
 
-/// Returns the operation that makes a change to `inode`, or the HTTP status with which the change is
+/// Returns the operation that makes a change to `found`, or the HTTP status with which the change is
 /// rejected.
-fn operation_for(change: &PropertyChange, inode: Target) -> Result<Operation, u16> {
-    let name = &change.name;
+fn operation_for(change: &PropertyChange, found: &Attributes) -> Result<Operation, u16> {
+    let (name, inode) = (&change.name, Target::Inode(found.inode));
+    if *name == XmlName::new(PROPERTY_NAMESPACE, "mode") {
+        let mode = change.value.as_ref().and_then(|value| parse_mode(&value.text));
+        // A directory keeps its setgid and sticky bits, but a file must not run as its owner for more users.
+        let kept = if found.kind == FileKind::Directory {
+            found.mode & 0o7000
+        } else {
+            0
+        };
+        let changes = AttributeChanges {
+            mode: Some(mode.ok_or(409u16)? & 0o777 | kept),
+            ..AttributeChanges::default()
+        };
+        return Ok(Operation::SetAttributes { inode, changes });
+    }
     let is_mtime = name.is_dav("getlastmodified")
         || name.is_dav("lastmodified")
         || *name == XmlName::new(MICROSOFT, "Win32LastModifiedTime");
@@ -249,14 +263,26 @@ impl Call {
     /// Applies all property changes in the body atomically.
     pub(super) async fn proppatch(self, mut resource: Resource, body: &[u8]) -> Result<Response, ApiError> {
         let changes = property_changes(body)?;
-        let inode = Target::Inode(resource.existing()?.inode);
-        let refused = |change| operation_for(change, inode).err();
-        let is_refused = changes.iter().any(|change| refused(change).is_some());
+        let mut refusals = Vec::new();
+        for change in &changes {
+            refusals.push(match operation_for(change, resource.existing()?) {
+                // Windows sets the times after each save, and tolerates only this form of a refusal.
+                Ok(operation) => {
+                    matches!(self.access.decide(&[operation]).await, Err(CallError::Denied(_))).then_some(403)
+                }
+                Err(status) => Some(status),
+            });
+        }
+        let is_refused = refusals.iter().any(Option::is_some);
         let mut response = Properties::default();
         let mut seen = HashSet::new();
-        for change in changes.iter().filter(|change| seen.insert(&change.name)) {
+        for (change, refusal) in changes
+            .iter()
+            .zip(refusals)
+            .filter(|(change, _)| seen.insert(&change.name))
+        {
             let others = if is_refused { 424 } else { 200 };
-            response.add(refused(change).unwrap_or(others), &change.name, "");
+            response.add(refusal.unwrap_or(others), &change.name, "");
         }
         if !is_refused {
             self.change_properties(&mut resource, &changes).await?;
@@ -275,7 +301,6 @@ impl Call {
         for _ in 0..ATTEMPTS_MAX {
             let found = resource.existing()?.clone();
             let guard = self.guard(resource).await?;
-            let inode = Target::Inode(found.inode);
             let mut operations = if resource.names.is_empty() {
                 // The root cannot be replaced, and has no directory entry to check.
                 Vec::new()
@@ -285,12 +310,9 @@ impl Call {
             };
             let mut known = BTreeSet::new();
             if found.xattr_count > 0 {
-                let names = self
-                    .access
-                    .call(move |filesystem| async move { filesystem.list_xattrs(found.inode).await });
-                known.extend(names.await?);
+                known.extend(self.access.query(Query::xattr_names(found.inode)).await?);
             }
-            for operation in changes.iter().flat_map(|change| operation_for(change, inode)) {
+            for operation in changes.iter().flat_map(|change| operation_for(change, &found)) {
                 match &operation {
                     Operation::SetXattr { name, .. } => {
                         known.insert(name.clone());

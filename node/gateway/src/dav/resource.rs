@@ -50,7 +50,7 @@ impl Call {
             None => self.resolve_normalized(names).await?,
             found => Resource { names, found },
         };
-        if resource.names.starts_with(&self.access.caller.home) {
+        if resource.names.starts_with(&self.access.caller.rights.home) {
             Ok(resource)
         } else {
             let message = format!(
@@ -68,9 +68,9 @@ impl Call {
             return Ok(resource);
         }
         let mut directory = InodeNumber::ROOT;
-        for name in &mut resource.names {
+        for (depth, name) in resource.names.iter_mut().enumerate() {
             for form in forms(name) {
-                resource.found = if_exists(self.access.lookup(directory, &form).await)?;
+                resource.found = if_exists(self.access.lookup(Some(depth), directory, &form).await)?;
                 if resource.found.is_some() {
                     *name = form;
                     break;
@@ -90,6 +90,9 @@ impl Call {
                 ErrorCode::Root.because("the root directory cannot be created, moved, replaced or deleted")
             );
         };
+        if resource.found.is_none() {
+            self.access.require_home(parents.len())?;
+        }
         let parent = self
             .access
             .find_directory(parents)

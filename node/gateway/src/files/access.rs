@@ -1,11 +1,19 @@
-//! Filesystem calls with a timeout, on behalf of HTTP requests.
+//! The filesystem as one HTTP request may use it: with its rights, and with a timeout.
+//!
+//! Invariant: only this module holds the filesystem, so a handler cannot skip a check. [`reads`] and
+//! [`changes`] have the calls, and [`check`] and [`decision`] their rules.
 //!
 //! A mount blocks while there is no leader (guarantee P6), but an HTTP client needs a response. When a
 //! request stops waiting, its call finishes in the background so that nothing is left half done. Waits
 //! without side effects are interrupted; a mutation that was already sent is either voided or awaited before
 //! the next one is sent.
 
-use std::convert::Infallible;
+mod changes;
+mod check;
+mod decision;
+mod reads;
+mod trees;
+
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,41 +21,31 @@ use std::time::Duration;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorumfs_client::Client;
 use quorumfs_flow::Activity;
 use quorumfs_fs::interrupt::run_interrupted;
-use quorumfs_fs::{Filesystem, Handle, NewFile, OpenFlags, Pending};
-use quorumfs_proto::command::{NewInode, NewKind};
-use quorumfs_proto::object::{ObjectDetail, ObjectLookup};
+use quorumfs_fs::{Filesystem, Handle, Pending};
 use quorumfs_proto::query::TypedQuery;
-use quorumfs_proto::scope::Owner;
-use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{
-    Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Operation, Outcome, Query, SymlinkTarget,
-    XattrName, upload_modes,
-};
+use quorumfs_proto::{Attributes, FsError, InodeNumber, XattrName, level};
 use quorumfs_runtime::ToEnd;
 use tokio::runtime;
 
+use self::check::Seen;
 use super::budget::{Purpose, Reservation, exhausted};
 use super::error::{ApiError, CallError};
+use super::rights::Rights;
 use super::{ClientHandle, Service};
 use crate::connections::ClientProgress;
+
+pub(crate) use self::changes::{CLOSED_MODE, Unlinked, marking};
+pub(crate) use self::check::{GuardCache, MARK_PREFIX};
 
 pub(crate) const FILE_MODE: u16 = 0o666;
 pub(crate) const DIRECTORY_MODE: u16 = 0o777;
 
 /// Extended attributes with their values.
 pub(crate) type Xattrs = Vec<(XattrName, Bytes)>;
-
-/// The directory to which a request is restricted. The authorization layer attaches it as a request
-/// extension.
-#[derive(Clone, Debug)]
-pub struct PermittedDirectory(pub Vec<Name>);
-
-/// The owner of the entries that a request creates, if its token names one. It grants and denies nothing.
-#[derive(Clone, Copy, Debug)]
-pub struct TokenOwner(pub Owner);
 
 /// Marks a request without admin scope. Its restores drop the setuid and setgid bits and capabilities of
 /// files.
@@ -63,39 +61,29 @@ pub struct MountCertificate;
 pub(crate) struct Caller {
     pub(crate) service: Arc<Service>,
     pub(crate) progress: Arc<ClientProgress>,
-    /// The directory to which the client's token is restricted; empty if it is unrestricted.
-    ///
-    /// A directory that is moved into it brings along its `.snapshots`, which expose what it contained at its
-    /// old location. Path-based authorization cannot detect this, so [`Access`] checks every lookup that
-    /// enters a snapshot.
-    pub(crate) home: Arc<[Name]>,
-    /// The owner of the entries that the client creates. By default, they belong to the owner of their
-    /// directory.
-    pub(crate) owner: Option<Owner>,
+    pub(crate) rights: Rights,
 }
 
 impl FromRequestParts<Arc<Service>> for Caller {
-    type Rejection = Infallible;
+    type Rejection = ApiError;
 
-    async fn from_request_parts(head: &mut Parts, service: &Arc<Service>) -> Result<Caller, Infallible> {
-        let home = head.extensions.get::<PermittedDirectory>();
+    async fn from_request_parts(head: &mut Parts, service: &Arc<Service>) -> Result<Caller, ApiError> {
+        let rights = head.extensions.get::<Rights>().cloned();
         Ok(Caller {
             service: Arc::clone(service),
             progress: ClientProgress::of(head, service.node.timeouts),
-            home: home.map(|home| home.0.as_slice().into()).unwrap_or_default(),
-            owner: head.extensions.get::<TokenOwner>().map(|owner| owner.0),
+            rights: rights.ok_or_else(|| ApiError::internal("the request was not authorized"))?,
         })
     }
 }
 
 impl Caller {
     /// Returns a caller that transfers no data, and therefore needs no connection.
-    pub(crate) fn internal(service: &Arc<Service>, home: Vec<Name>) -> Caller {
+    pub(crate) fn internal(service: &Arc<Service>, rights: Rights) -> Caller {
         Caller {
             service: Arc::clone(service),
             progress: Arc::new(ClientProgress::new(service.node.timeouts, None, None)),
-            home: home.into(),
-            owner: None,
+            rights,
         }
     }
 
@@ -115,6 +103,9 @@ impl Caller {
         Ok(Access {
             filesystem,
             timeout: node.request_timeout,
+            seen: Arc::default(),
+            is_building: false,
+            unchecked_in: None,
             caller: self,
         })
     }
@@ -124,8 +115,13 @@ impl Caller {
 #[derive(Clone)]
 pub(crate) struct Access {
     pub(crate) caller: Caller,
-    pub(crate) filesystem: Arc<Filesystem<Client>>,
+    filesystem: Arc<Filesystem<Client>>,
     pub(crate) timeout: Duration,
+    seen: Arc<Mutex<Seen>>,
+    /// See [`Access::building`].
+    is_building: bool,
+    /// See [`Access::unchecked_in`].
+    unchecked_in: Option<InodeNumber>,
 }
 
 impl Access {
@@ -151,7 +147,7 @@ impl Access {
 
     /// Runs `call` with the request's timeout. A call may have to wait for buffered writes, so the timeout
     /// runs only while no chunk upload makes progress.
-    pub(crate) async fn call<T: 'static, Work: Pending<T>>(
+    async fn call<T: 'static, Work: Pending<T>>(
         &self,
         call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
     ) -> Result<T, CallError> {
@@ -160,7 +156,7 @@ impl Access {
     }
 
     /// Like [`Access::call`], but the timeout runs only while `progress` is stalled.
-    pub(crate) async fn call_while<T: 'static, Work: Pending<T>>(
+    async fn call_while<T: 'static, Work: Pending<T>>(
         &self,
         progress: &Activity,
         call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
@@ -176,7 +172,7 @@ impl Access {
     }
 
     /// Like [`Access::call`], for a call that changes the filesystem.
-    pub(crate) async fn change<T: 'static, Work: Pending<T>>(
+    async fn change<T: 'static, Work: Pending<T>>(
         &self,
         call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
     ) -> Result<T, CallError> {
@@ -188,12 +184,6 @@ impl Access {
             )),
             result => result,
         }
-    }
-
-    /// Applies `operations` atomically, as one command.
-    pub(crate) async fn apply(&self, operations: Vec<Operation>) -> Result<Outcome, CallError> {
-        self.change(|filesystem| async move { filesystem.apply_atomically(operations).await })
-            .await
     }
 
     /// Returns the reason from the node's status if there is one, and otherwise a timeout message.
@@ -208,207 +198,15 @@ impl Access {
         }
     }
 
-    pub(crate) async fn query<A: Send + 'static>(&self, query: TypedQuery<A>) -> Result<A, CallError> {
+    async fn ask<A: Send + 'static>(&self, query: TypedQuery<A>) -> Result<A, CallError> {
         self.call(|filesystem| async move { filesystem.metadata().ask(query).await })
             .await
     }
 
-    pub(crate) async fn lookup(&self, parent: InodeNumber, name: &Name) -> Result<Attributes, CallError> {
-        let name = name.clone();
-        let found = self
-            .call(|filesystem| async move { filesystem.lookup(parent, name.as_bytes()).await })
-            .await?;
-        if parent.snapshot() != Some(SnapshotId::LIST) || self.may_enter(found.inode).await? {
-            Ok(found)
-        } else {
-            Err(CallError::Rejected(FsError::NotFound))
-        }
-    }
-
-    pub(crate) async fn attributes(&self, inode: InodeNumber) -> Result<Attributes, CallError> {
-        self.call(|filesystem| async move { filesystem.attributes(inode, None).await })
-            .await
-    }
-
-    /// Returns the attributes of the inode at `path` from the root; symbolic links are not followed.
-    pub(crate) async fn resolve(&self, path: &[Name]) -> Result<Attributes, CallError> {
-        if !self.caller.home.is_empty() {
-            // A real directory may also be named `.snapshots`, so continue until a component actually enters
-            // a snapshot.
-            for end in (2..=path.len()).filter(|end| path[end - 2].is_of_snapshots()) {
-                let top = self.resolve_anywhere(&path[..end]).await?.inode;
-                if !self.may_enter(top).await? {
-                    return Err(CallError::Rejected(FsError::NotFound));
-                }
-                if top.is_past() {
-                    break;
-                }
-            }
-        }
-        self.resolve_anywhere(path).await
-    }
-
-    /// Whether the request may see the version of `directory` in `snapshot`: it must have been inside the
-    /// token's directory at that time.
-    pub(crate) async fn may_see(
-        &self,
-        directory: InodeNumber,
-        snapshot: SnapshotId,
-    ) -> Result<bool, CallError> {
-        if self.caller.home.is_empty() {
-            return Ok(true);
-        }
-        let home = self.caller.home.clone();
-        self.call(|filesystem| async move {
-            let home = filesystem.resolve(&home).await?.inode;
-            let mut inode = directory.in_present();
-            while inode != home {
-                let parent = match filesystem.attributes(inode.in_snapshot(snapshot), None).await {
-                    Err(FsError::NotFound | FsError::Stale) => return Ok(false),
-                    found => found?.parent.in_present(),
-                };
-                if parent == inode {
-                    return Ok(false);
-                }
-                inode = parent;
-            }
-            Ok(true)
-        })
-        .await
-    }
-
-    /// Whether this request may see `top`, which is an entry of a `.snapshots` directory.
-    pub(crate) async fn may_enter(&self, top: InodeNumber) -> Result<bool, CallError> {
-        match top.snapshot() {
-            Some(snapshot) => self.may_see(top, snapshot).await,
-            None => Ok(true),
-        }
-    }
-
-    /// Returns the directory at `path`, if there is one.
-    pub(crate) async fn find_directory(&self, path: &[Name]) -> Result<Option<Attributes>, ApiError> {
-        Ok(if_exists(self.resolve(path).await)?.filter(|found| found.kind == FileKind::Directory))
-    }
-
-    /// Follows `path` from the directory `from` as far as it exists, with the S3 record of each component.
-    pub(crate) async fn object(
-        &self,
-        from: InodeNumber,
-        path: Vec<Name>,
-    ) -> Result<Box<ObjectLookup>, CallError> {
-        self.query(Query::object(from, path, ObjectDetail::default()))
-            .await
-    }
-
-    /// Opens a file for reading. Returns `None` if it no longer exists.
-    pub(crate) async fn open(&self, inode: InodeNumber) -> Result<Option<OpenFile>, CallError> {
-        let opened = self.call(|filesystem| async move {
-            let opened = filesystem.open(inode, OpenFlags::from(libc::O_RDONLY)).await?;
-            Ok(OpenFile::new(filesystem, opened.handle))
-        });
-        if_present(opened.await)
-    }
-
-    /// Returns the owner of a new entry of `directory`. A setgid directory passes on its group, as it does on
-    /// a mount.
-    pub(crate) fn owner_in(&self, directory: &Attributes) -> Owner {
-        let Attributes { uid, gid, mode, .. } = *directory;
-        match self.caller.owner {
-            None => Owner { uid, gid },
-            Some(owner) if u32::from(mode) & libc::S_ISGID != 0 => Owner { gid, ..owner },
-            Some(owner) => owner,
-        }
-    }
-
-    /// Returns the umask for a new entry of `directory`.
-    pub(crate) async fn umask_in(&self, directory: &Attributes) -> Result<u16, CallError> {
-        if !upload_modes::has_team_mode(directory.mode) {
-            return Ok(upload_modes::UMASK);
-        }
-        let xattrs = self.xattrs_unless_removed(directory).await?;
-        let [access, default] = [AclKind::Access, AclKind::Default].map(|kind| {
-            let found = xattrs.iter().find(|(name, _)| AclKind::of(name) == Some(kind));
-            found.map(|(_, value)| &value[..])
-        });
-        Ok(upload_modes::umask_in(directory.mode, access, default))
-    }
-
-    /// Creates an empty file or directory. The command ends with `then`.
-    pub(crate) async fn create(
-        &self,
-        parent: &Attributes,
-        name: Name,
-        kind: NewKind,
-        then: Vec<Operation>,
-    ) -> Result<Attributes, CallError> {
-        let mode = if kind == NewKind::Directory {
-            DIRECTORY_MODE
-        } else {
-            FILE_MODE
-        };
-        let inode = parent.inode;
-        let umask = self.umask_in(parent).await?;
-        let Owner { uid, gid } = self.owner_in(parent);
-        let new = NewInode { kind, mode, uid, gid };
-        self.change(|filesystem| async move {
-            filesystem
-                .make_node(inode, name.as_bytes(), new, umask, &then)
-                .await
-        })
-        .await
-    }
-
-    async fn resolve_anywhere(&self, path: &[Name]) -> Result<Attributes, CallError> {
-        let path = path.to_vec();
-        self.call(|filesystem| async move { filesystem.resolve(&path).await })
-            .await
-    }
-
-    /// Creates a file that has no name and counts against no quota until it is linked. The command ends with
-    /// `then`.
-    pub(crate) async fn create_unnamed(
-        &self,
-        new: NewFile,
-        then: Vec<Operation>,
-    ) -> Result<OpenFile, CallError> {
-        self.change(|filesystem| async move {
-            let handle = filesystem.create_unnamed(new, &then).await?;
-            Ok(OpenFile::new(filesystem, handle))
-        })
-        .await
-    }
-
-    pub(crate) async fn read_link(&self, inode: InodeNumber) -> Result<SymlinkTarget, CallError> {
-        self.call(|filesystem| async move { filesystem.read_link(inode).await })
-            .await
-    }
-
-    /// Returns the extended attributes with their values.
-    pub(crate) async fn xattrs(&self, of: &Attributes) -> Result<Xattrs, CallError> {
-        if of.xattr_count == 0 {
-            return Ok(Vec::new());
-        }
-        let inode = of.inode;
-        self.call(|filesystem| async move { filesystem.xattrs(inode).await })
-            .await
-    }
-
-    /// Like [`Access::xattrs`], but a file that was removed concurrently has none.
-    pub(crate) async fn xattrs_unless_removed(&self, of: &Attributes) -> Result<Xattrs, CallError> {
-        match self.xattrs(of).await {
-            Err(CallError::Rejected(FsError::Stale)) => Ok(Vec::new()),
-            result => result,
-        }
-    }
-
-    /// Returns the default access control list of `directory`.
-    pub(crate) async fn default_acl(&self, directory: &Attributes) -> Result<Option<Acl>, CallError> {
-        if directory.xattr_count == 0 {
-            return Ok(None);
-        }
-        let inode = directory.inode;
-        self.call(|filesystem| async move { filesystem.metadata().default_acl(inode).await })
-            .await
+    /// Whether the leader takes part in the checks. During a rolling upgrade it does not, and the nodes of
+    /// the previous release check nothing.
+    fn has_actors(&self) -> bool {
+        (self.caller.service.node.feature_level)() >= level::ACTORS
     }
 }
 
@@ -419,7 +217,7 @@ pub(crate) struct OpenFile {
 }
 
 impl OpenFile {
-    pub(crate) fn new(filesystem: Arc<Filesystem<Client>>, handle: Handle) -> OpenFile {
+    fn new(filesystem: Arc<Filesystem<Client>>, handle: Handle) -> OpenFile {
         OpenFile { filesystem, handle }
     }
 
@@ -476,6 +274,14 @@ pub(crate) fn if_present<T>(result: Result<T, CallError>) -> Result<Option<T>, C
     match result {
         Err(CallError::Rejected(FsError::NotFound | FsError::Stale)) => Ok(None),
         result => result.map(Some),
+    }
+}
+
+/// Converts the errors that mean "the request cannot reach this path" into `None`.
+pub(crate) fn if_visible<T>(result: Result<T, CallError>) -> Result<Option<T>, CallError> {
+    match result {
+        Err(CallError::Denied(_) | CallError::Rejected(FsError::NotDirectory)) => Ok(None),
+        result => if_present(result),
     }
 }
 

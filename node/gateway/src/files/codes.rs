@@ -156,6 +156,7 @@ error_codes! {
     TooManyOmissions "too_many_omissions" CONFLICT,
     TooManySnapshots "too_many_snapshots" CONFLICT,
     TooManyTokens "too_many_tokens" CONFLICT,
+    UpgradeIncomplete "upgrade_incomplete" CONFLICT,
     Unavailable "unavailable" SERVICE_UNAVAILABLE,
     UncommittedChanges "uncommitted_changes" CONFLICT,
     UploadUnderWay "upload_under_way" CONFLICT,

@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use axum::http::HeaderMap;
 use axum::http::header::{ETAG, HeaderValue, IF_MATCH, IF_NONE_MATCH, RANGE};
 use headers::{ETag, HeaderMapExt as _, IfMatch, IfModifiedSince, IfNoneMatch, IfRange, IfUnmodifiedSince};
-use quorumfs_proto::command::{Condition, Held, SeenInode, Target};
+use quorumfs_proto::command::{Condition, Held, IfExists, SeenInode, Target};
 use quorumfs_proto::path_lock::{LockToken, PathUse};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Operation, Timestamp};
 
@@ -195,6 +195,17 @@ impl Entry {
                 name,
                 held: Held::Open,
             },
+        }
+    }
+
+    /// Returns the operation that gives `inode` this name.
+    pub(crate) fn linking(&self, inode: Target, existing: IfExists) -> Operation {
+        let (parent, name) = (Target::Inode(self.parent), self.name());
+        Operation::Link {
+            inode,
+            parent,
+            name,
+            existing,
         }
     }
 

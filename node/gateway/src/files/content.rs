@@ -136,15 +136,8 @@ impl Content {
     }
 
     async fn read(&self, range: Range<u64>, ahead: ReadaheadLimits) -> Result<Option<Bytes>, CallError> {
-        let handle = self.file.handle;
-        let version = self.version;
-        let length = (range.end - range.start) as u32;
-        let progress = self.access.filesystem.cluster().read_progress();
-        let read = self.access.call_while(progress, |filesystem| async move {
-            filesystem
-                .read_version(handle, version, range.start, length, ahead)
-                .await
-        });
-        Ok(if_present(read.await)?.filter(|bytes| bytes.len() == length as usize))
+        let length = range.end - range.start;
+        let read = self.access.read(&self.file, self.version, range, ahead).await;
+        Ok(if_present(read)?.filter(|bytes| bytes.len() as u64 == length))
     }
 }

@@ -18,6 +18,7 @@ use super::access::{Access, Xattrs};
 use super::error::{ApiError, CallError};
 use super::locate::display_names;
 use super::pairs::Compared;
+use super::rights::Rights;
 
 /// The maximum number of concurrent copies. Each issues a long series of commands, which must not starve
 /// other clients.
@@ -35,6 +36,7 @@ pub(crate) struct RunningCopies(Mutex<Vec<Weak<CopyProgress>>>);
 pub(crate) struct CopyProgress {
     from: Vec<Name>,
     to: Vec<Name>,
+    rights: Rights,
     began: Instant,
     entries: AtomicU64,
     bytes: AtomicU64,
@@ -42,7 +44,12 @@ pub(crate) struct CopyProgress {
 
 impl RunningCopies {
     /// Registers a new copy. Fails with 503 if too many are running.
-    pub(crate) fn begin(&self, from: &[Name], to: &[Name]) -> Result<Arc<CopyProgress>, ApiError> {
+    pub(crate) fn begin(
+        &self,
+        rights: &Rights,
+        from: &[Name],
+        to: &[Name],
+    ) -> Result<Arc<CopyProgress>, ApiError> {
         let mut running = self.0.lock();
         running.retain(|copy| copy.strong_count() > 0);
         if running.len() >= COPIES_MAX {
@@ -53,6 +60,7 @@ impl RunningCopies {
         let progress = Arc::new(CopyProgress {
             from: from.to_vec(),
             to: to.to_vec(),
+            rights: rights.clone(),
             began: Instant::now(),
             entries: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
@@ -61,8 +69,9 @@ impl RunningCopies {
         Ok(progress)
     }
 
-    /// Returns the running copies whose source and destination are both inside `directory`.
-    pub(crate) fn running(&self, directory: &[Name]) -> Vec<StatusCopy> {
+    /// Returns the running copies whose source and destination are both inside `directory`, as far as a
+    /// client with `rights` may know them.
+    pub(crate) fn running(&self, rights: &Rights, directory: &[Name]) -> Vec<StatusCopy> {
         let running = self.0.lock();
         let status = |progress: Arc<CopyProgress>| StatusCopy {
             from: display_names(&progress.from),
@@ -75,6 +84,7 @@ impl RunningCopies {
             .iter()
             .filter_map(Weak::upgrade)
             .filter(|copy| copy.from.starts_with(directory) && copy.to.starts_with(directory))
+            .filter(|copy| rights.includes(&copy.rights))
             .map(status)
             .collect()
     }

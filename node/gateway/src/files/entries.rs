@@ -1,15 +1,13 @@
-//! Reads directories page by page, in cookie order. No other module of the gateway requests pages with
-//! attributes.
+//! Reads directories page by page, in cookie order.
 //!
 //! Invariant: a reader keeps at most one page in memory. The caller may modify entries that have already been
 //! returned.
 
 use std::collections::VecDeque;
 
+use quorumfs_proto::InodeNumber;
 use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
-use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail};
-use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{InodeNumber, Query};
+use quorumfs_proto::query::{DirectoryEntry, DirectoryPage};
 
 use super::access::Access;
 use super::budget::{Purpose, TRANSFER_BYTES};
@@ -30,25 +28,8 @@ pub(crate) trait Directories {
 }
 
 impl Directories for Access {
-    async fn list_directory(&self, inode: InodeNumber, mut after: u64) -> Result<DirectoryPage, CallError> {
-        loop {
-            let mut page = self
-                .call(|filesystem| async move { filesystem.directories().list_directory(inode, after).await })
-                .await?;
-            if inode.snapshot() != Some(SnapshotId::LIST) {
-                return Ok(page);
-            }
-            for entry in std::mem::take(&mut page.entries) {
-                after = entry.cookie;
-                if self.may_enter(entry.inode).await? {
-                    page.entries.push(entry);
-                }
-            }
-            // `Entries` treats an empty page as the end of the listing.
-            if page.end || !page.entries.is_empty() {
-                return Ok(page);
-            }
-        }
+    async fn list_directory(&self, inode: InodeNumber, after: u64) -> Result<DirectoryPage, CallError> {
+        self.page(inode, after, None).await
     }
 }
 
@@ -64,17 +45,7 @@ impl Directories for StreamedPages<'_> {
             .memory
             .reserve(Purpose::PageRead, STREAMED_PAGE_BYTES, &caller.progress)
             .await;
-        if inode.snapshot() == Some(SnapshotId::LIST) {
-            return self.0.list_directory(inode, after).await;
-        }
-        self.0
-            .query(Query::read_directory(
-                inode,
-                after,
-                STREAMED_REPLY_BYTES,
-                EntryDetail::Attributes,
-            ))
-            .await
+        self.0.page(inode, after, Some(STREAMED_REPLY_BYTES)).await
     }
 }
 

@@ -122,6 +122,9 @@ pub enum CallError {
     /// The call timed out or its outcome is unknown, for the given reason.
     #[error("{0}")]
     Unavailable(String),
+    /// The rights of the request do not permit the call, for the given reason.
+    #[error("{0}")]
+    Denied(String),
 }
 
 impl From<CallError> for ApiError {
@@ -129,6 +132,7 @@ impl From<CallError> for ApiError {
         match error {
             CallError::Rejected(error) => error.into(),
             CallError::Unavailable(reason) => ApiError::unavailable(reason),
+            CallError::Denied(reason) => ErrorCode::NotPermitted.because(reason),
         }
     }
 }

@@ -33,7 +33,7 @@ pub(crate) async fn locate_directory(access: &Access, names: &[Name]) -> Result<
     // The path does not resolve to a directory: find out where it ends.
     let mut nearest = access.attributes(InodeNumber::ROOT).await?;
     for (existing, name) in names.iter().enumerate() {
-        match if_exists(access.lookup(nearest.inode, name).await)? {
+        match if_exists(access.lookup(Some(existing), nearest.inode, name).await)? {
             Some(found) if found.kind == FileKind::Directory => nearest = found,
             Some(by) => return Ok(Directory::Blocked { by, at: existing }),
             None => return Ok(Directory::Missing { nearest, existing }),

@@ -12,6 +12,7 @@ pub(crate) mod codes;
 pub(crate) mod conditional;
 pub(crate) mod content;
 pub(crate) mod copying;
+mod directories;
 pub(crate) mod entries;
 pub mod error;
 pub(crate) mod idempotency;
@@ -23,6 +24,7 @@ pub mod origin;
 pub(crate) mod pairs;
 pub mod path;
 pub(crate) mod range;
+mod rights;
 pub(crate) mod store;
 pub(crate) mod tar_head;
 pub mod times;
@@ -46,6 +48,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 
 use super::connections::ClientTimeouts;
+use access::GuardCache;
 use budget::MemoryBudget;
 use copying::RunningCopies;
 use error::ApiError;
@@ -53,7 +56,8 @@ use idempotency::IdempotencyCache;
 use store::Stored;
 use upload_turns::UploadTurns;
 
-pub use access::{MountCertificate, PermittedDirectory, TokenOwner, Unprivileged};
+pub use access::{MountCertificate, Unprivileged};
+pub use rights::{Actor, Rights};
 
 /// Default time for which a request waits for a quorum.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -121,6 +125,8 @@ pub struct RestState {
     pub purge_obstacle: Arc<dyn Fn() -> Option<String> + Send + Sync>,
     /// Returns the facts for a backup of a directory, if this node can read them. It blocks.
     pub backup_facts: Arc<dyn Fn(InodeNumber) -> Option<BackupFacts> + Send + Sync>,
+    /// Returns the feature level of the cluster, as far as this node has applied it.
+    pub feature_level: Arc<dyn Fn() -> u32 + Send + Sync>,
     /// Returns the public buckets.
     pub public_buckets: PublicBucketSource,
     /// The time for which a request waits for a quorum ([`REQUEST_TIMEOUT`]).
@@ -142,6 +148,7 @@ impl Gateway {
             memory: MemoryBudget::default(),
             upload_turns: UploadTurns::new(DIRTY_BYTES_MAX as usize),
             copies: RunningCopies::default(),
+            guards: GuardCache::default(),
         }))
     }
 }
@@ -154,6 +161,7 @@ pub(crate) struct Service {
     pub(crate) memory: MemoryBudget,
     upload_turns: Arc<UploadTurns>,
     pub(crate) copies: RunningCopies,
+    guards: GuardCache,
 }
 
 /// Returns the path components that follow the first segment of a URL.

@@ -107,7 +107,7 @@ impl Omitted {
             }
             let below = |name: &Name| [&path[..], std::slice::from_ref(name)].concat();
             for name in self.purged_in(past) {
-                if if_present(access.lookup(live.inode, name).await)?.is_some() {
+                if if_present(access.lookup(None, live.inode, name).await)?.is_some() {
                     return Err(would_lose_purged(&below(name)));
                 }
             }
@@ -116,7 +116,7 @@ impl Omitted {
                 while let Some(entry) = entries.next(access).await? {
                     if let Some(child) = entry.attributes
                         && on_the_way.contains(&child.inode)
-                        && let Some(found) = if_present(access.lookup(live.inode, &entry.name).await)?
+                        && let Some(found) = if_present(access.lookup(None, live.inode, &entry.name).await)?
                     {
                         left.push((child.inode, found, below(&entry.name)));
                     }
@@ -136,6 +136,29 @@ impl Omitted {
             let names = Vec::from_iter(directory.path.split(|byte| *byte == b'/'));
             Some(names[names.len().saturating_sub(depth)..].join(&b'/'))
         })
+    }
+
+    /// Forgets the excluded directories that a listing of `top`, which is at `path`, would not show.
+    pub(crate) async fn hide_unlisted(
+        &mut self,
+        access: &Access,
+        top: InodeNumber,
+        path: &[Name],
+    ) -> Result<(), CallError> {
+        let inodes = self
+            .excluded
+            .iter()
+            .filter(|(_, excluded)| excluded.ancestors.contains(&top.in_present()));
+        for (inode, below) in Vec::from_iter(inodes.map(|(inode, _)| *inode).zip(self.excluded_below(top))) {
+            let below = below
+                .split(|byte| *byte == b'/')
+                .flat_map(|name| Name::new(name.to_vec()));
+            let whole = Vec::from_iter(path.iter().cloned().chain(below));
+            if !access.would_list(path.len(), &whole).await? {
+                self.excluded.remove(&inode);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the header that tells the client which directories are empty in a copy of `top`.

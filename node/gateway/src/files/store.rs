@@ -13,21 +13,20 @@ use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use bytes::Bytes;
-use futures::FutureExt as _;
-use quorumfs_fs::interrupt::interruptible;
-use quorumfs_fs::{Destination, Handle, NewFile, Transfer, WritePosition};
+use quorumfs_fs::{Destination, NewFile};
 use quorumfs_proto::attributes::Attributes;
-use quorumfs_proto::command::{IfExists, Privileges};
+use quorumfs_proto::command::IfExists;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::scope::Owner;
+use quorumfs_proto::upload_modes::{TEAM_UMASK, mode_of_copy};
 use quorumfs_proto::{Acl, AclKind, FileKind, FsError, Name, Query, Sha256, Timestamp};
 use ring::digest;
 
 use super::SMALL_BYTES_MAX;
 use super::access::{
-    ATTEMPTS_MAX, Access, DIRECTORY_MODE, FILE_MODE, OpenFile, Xattrs, changed_each_time, if_exists,
-    unless_outdated,
+    ATTEMPTS_MAX, Access, DIRECTORY_MODE, FILE_MODE, OpenFile, Unlinked, Xattrs, changed_each_time,
+    if_exists, if_present, unless_outdated,
 };
 use super::budget::{Purpose, Reservation, SMALL_TRANSFER_BYTES, TRANSFER_BYTES};
 use super::conditional::{Entry, Guard};
@@ -66,6 +65,8 @@ pub(crate) struct Upload {
     pub(crate) guard: Guard,
     /// The modification time that the client supplied, if any.
     pub(crate) mtime: Option<Timestamp>,
+    /// The permissions of the original, if the client supplied them.
+    pub(crate) mode: Option<u16>,
     pub(crate) announced_bytes: Option<u64>,
 }
 
@@ -186,8 +187,16 @@ impl Upload {
                 if let Some(sha256) = &mut sha256 {
                     sha256.update(&piece.bytes);
                 }
-                let written = self.write_in_turn(file.handle, offset, piece).await;
-                if let Err(error) = written.and_then(|()| file.check_written()) {
+                let remaining_bytes = self.announced_bytes.map_or(u64::MAX, |bytes| bytes - offset);
+                let written = self
+                    .access
+                    .write_in_turn(&file, offset, piece.bytes.clone(), remaining_bytes)
+                    .await;
+                drop(piece);
+                if let Err(error) = written
+                    .map_err(ApiError::from)
+                    .and_then(|()| file.check_written())
+                {
                     if error.status == axum::http::StatusCode::INSUFFICIENT_STORAGE {
                         // Without the response, the client would take a lack of space for a broken
                         // connection, and try again.
@@ -232,32 +241,12 @@ impl Upload {
         Ok(())
     }
 
-    /// Stores `piece` as a chunk at `offset` when it is this upload's turn.
-    async fn write_in_turn(&self, handle: Handle, offset: u64, piece: Piece) -> Result<(), ApiError> {
-        let chunk = piece.bytes.clone();
-        let remaining_bytes = self.announced_bytes.map_or(u64::MAX, |bytes| bytes - offset);
-        let turn = Arc::clone(&self.access.caller.service.upload_turns).next(chunk.len(), remaining_bytes);
-        let written = self.access.change(|filesystem| async move {
-            let permit = interruptible(turn.map(|permit| permit.ok_or(FsError::TimedOut))).await?;
-            let position = WritePosition::At(offset);
-            filesystem
-                .write(handle, position, chunk, Privileges::Keep, Transfer::default())
-                .await?;
-            quorumfs_runtime::spawn(filesystem.put_written(handle)?.map(|()| permit.complete()));
-            Ok(())
-        });
-        Ok(written.await?)
-    }
-
     /// Creates the file that receives the body, limited by the quotas of its destination.
     async fn create_within_quota(&self, target: &Target) -> Result<OpenFile, ApiError> {
         let new = target.new_file;
         let mut directory = target.destination.directory;
         for _ in 0..ATTEMPTS_MAX {
-            let created = self.access.change(|filesystem| async move {
-                let handle = filesystem.create_unnamed_in(directory, new).await?;
-                Ok(OpenFile::new(filesystem, handle))
-            });
+            let created = self.access.create_unnamed_in(directory, new);
             if let Some(file) = if_exists(created.await)? {
                 return Ok(file);
             }
@@ -313,14 +302,18 @@ impl Upload {
         default_acl: Option<Acl>,
     ) -> Result<Target, ApiError> {
         let resolved = Instant::now();
+        self.access
+            .require_home(self.path.names().len() - 1 - missing.len())?;
         let Owner { uid, gid } = self.access.owner_in(directory);
         // Missing directories pass on the group and the permissions of `directory`, so one umask serves all
         // of them.
         let umask = self.access.umask_in(directory).await?;
+        let is_for_team = umask == TEAM_UMASK || default_acl.is_some();
+        let mode = self.mode.map(|mode| mode_of_copy(mode, is_for_team));
         let mut new_file = NewFile {
             uid,
             gid,
-            mode: FILE_MODE & !umask,
+            mode: mode.unwrap_or(FILE_MODE & !umask),
             umask: 0,
         };
         let is_new = existing.is_none();
@@ -333,10 +326,16 @@ impl Upload {
             locate::require_file(&self.access, self.path.names(), found).await?;
             (new_file.uid, new_file.gid) = (found.uid, found.gid);
             new_file.mode = found.mode & KEPT_MODE_BITS;
-            attributes = kept_attributes(self.access.xattrs_unless_removed(found).await?);
+            attributes =
+                kept_attributes(if_present(self.access.xattrs_to_keep(found).await)?.unwrap_or_default());
+            if let Some(mode) = mode
+                && self.access.owns(found.inode).await?
+            {
+                close_like(mode, &mut new_file.mode, &mut attributes)?;
+            }
             replaced_bytes = found.allocated_bytes;
         } else if let Some(default) = &default_acl {
-            let access = default.inherited(FILE_MODE);
+            let access = default.inherited(mode.unwrap_or(FILE_MODE));
             new_file.mode = access.merged_into(FILE_MODE);
             attributes.push((AclKind::Access.name(), access.encode()));
         }
@@ -366,6 +365,7 @@ impl Upload {
                 IfExists::Open
             },
         };
+        self.access.require_linkable(&destination).await?;
         Ok(Target {
             destination,
             new_file,
@@ -382,36 +382,41 @@ impl Upload {
         staged: &Staged,
         target: &Target,
     ) -> Result<Option<Stored>, ApiError> {
-        let new = target.new_file;
-        let destination = target.destination.clone();
-        let linked = match &staged.data {
-            Data::Buffered(piece) => {
-                let content = piece.bytes.clone();
-                let stored = self
-                    .access
-                    .change(|filesystem| async move { filesystem.store(new, content, destination).await });
-                stored
-                    .await
-                    .map(|stored| (stored.attributes, Some(stored.sha256)))
-            }
-            Data::Unnamed(file, sha256) => {
-                let handle = file.handle;
-                let linked = self
-                    .access
-                    .change(|filesystem| async move { filesystem.link_into(handle, new, destination).await });
-                linked.await.map(|attributes| (attributes, *sha256))
-            }
+        let (data, known_sha256) = match &staged.data {
+            Data::Buffered(piece) => (Unlinked::Bytes(piece.bytes.clone()), None),
+            Data::Unnamed(file, sha256) => (Unlinked::File(file.handle), *sha256),
         };
-        let linked = unless_outdated(linked)?;
+        let linked = self
+            .access
+            .link(data, target.new_file, target.destination.clone());
+        let linked = unless_outdated(linked.await)?;
         if let (None, Data::Unnamed(file, _)) = (&linked, &staged.data) {
             file.check_written()?;
         }
         Ok(linked.map(|(attributes, sha256)| Stored {
             attributes,
-            sha256,
+            sha256: sha256.or(known_sha256),
             is_new: target.is_new,
         }))
     }
+}
+
+/// Closes a replaced file to the group and to others, if they could not read the `original` of its new data.
+fn close_like(original: u16, mode: &mut u16, attributes: &mut Xattrs) -> Result<(), FsError> {
+    for class in [0o070, 0o007] {
+        if original & class & 0o044 == 0 {
+            *mode &= !class;
+        }
+    }
+    for (_, value) in attributes
+        .iter_mut()
+        .filter(|(name, _)| AclKind::of(name).is_some())
+    {
+        if let Some(acl) = Acl::decode(value)? {
+            *value = acl.with_mode(*mode).encode();
+        }
+    }
+    Ok(())
 }
 
 fn exists(path: &FilePath) -> ApiError {

@@ -22,7 +22,7 @@ use quorumfs_proto::{Attributes, FileKind, InodeNumber};
 use super::access::if_exists;
 use super::budget::{ENTRY_BYTES, Reservation};
 use super::entries::{Directories, Entries};
-use super::error::{ApiError, CallError};
+use super::error::{ApiError, CallError, ErrorCode};
 use super::path::child_path;
 
 /// The maximum number of buffered entries per directory (about 5 MiB).
@@ -79,6 +79,8 @@ pub(crate) struct Walk<'a, D> {
     deadline: Instant,
     levels: Vec<Level>,
     allowance: Allowance,
+    /// The number of directories that were skipped, because the client may not list them.
+    pub(crate) closed: u64,
 }
 
 /// The number of entries that a walk may buffer.
@@ -152,6 +154,7 @@ impl<'a, D: Directories> Walk<'a, D> {
             after,
             deadline,
             levels: Vec::new(),
+            closed: 0,
             allowance: Allowance {
                 own_items: ITEMS_MAX,
                 extra: None,
@@ -199,9 +202,16 @@ impl<'a, D: Directories> Walk<'a, D> {
                 if level.complete {
                     self.levels.pop();
                 } else {
-                    level
+                    match level
                         .fill(self.directories, self.wanted, self.depth, &self.allowance)
-                        .await?;
+                        .await
+                    {
+                        Err(error) if error.code == ErrorCode::NotPermitted => {
+                            level.complete = true;
+                            self.closed += 1;
+                        }
+                        filled => filled?,
+                    }
                     self.evict_outer_levels();
                 }
                 continue;

@@ -15,12 +15,15 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use quorumfs_api::errors;
+use quorumfs_api::files::NOTICE_HEADER;
+use quorumfs_proto::permissions::LIST;
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
 use super::list::no_directory;
 use crate::connections::monitored_body;
 use crate::files::access::{ATTEMPTS_MAX, Access, Caller, OpenFile, fs_result};
 use crate::files::budget::{ENTRY_BYTES, Purpose, Reservation};
+use crate::files::conditional::ascii;
 use crate::files::content::Content;
 use crate::files::entries::{STREAMED_LISTING_BYTES, StreamedPages};
 use crate::files::error::{ApiError, ErrorCode};
@@ -70,7 +73,8 @@ enum Format {
 /// Paths in the archive begin with the name of the directory (`files` for the root). If a file is written in
 /// place while it is read, the connection is aborted. The same happens if a ZIP archive exceeds the node's
 /// memory for indexes, which suffices for at least 100,000 entries with paths of 250 bytes. ZIP archives are
-/// not compressed.
+/// not compressed. If the token may not read some entries, the archive lacks them, and ends with a file that
+/// says so.
 #[utoipa::path(
     get,
     path = "/archive/{*path}",
@@ -91,7 +95,7 @@ enum Format {
 pub(crate) async fn archive(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
     let names = names_of(&uri)?;
     let options = options_in(uri.query().unwrap_or_default())?;
-    archive_of(caller, names, options, &|_, _| true).await
+    archive_at(caller, names, options).await
 }
 
 /// Like `GET`, for a selection that is too long for a URL. It requires only read access.
@@ -114,7 +118,7 @@ pub(crate) async fn selection(caller: Caller, uri: Uri, body: ReceivedBody) -> R
         return Err(ErrorCode::InvalidParameter.because("POST takes its parameters in the body, as `query`"));
     }
     let options = options_in_body(&caller, body)?;
-    archive_of(caller, names_of(&uri)?, options, &|_, _| true).await
+    archive_at(caller, names_of(&uri)?, options).await
 }
 
 /// Reserves the memory of the selection in `body`, which may be many times its size, and parses it.
@@ -142,11 +146,21 @@ fn options_in_body(caller: &Caller, body: ReceivedBody) -> Result<Options, ApiEr
     Ok(options)
 }
 
-/// Serves the `chosen` entries of the directory `names`, or all of them. Below them, only
+async fn archive_at(caller: Caller, names: Vec<Name>, options: Options) -> Result<Response, ApiError> {
+    let access = caller.access().await?;
+    let directory = access
+        .find_directory(&names)
+        .await?
+        .ok_or_else(|| no_directory(&names))?;
+    archive_of(access, names, directory, options, &|_, _| true).await
+}
+
+/// Serves the `chosen` entries of the directory `found` at `names`, or all of them. Below them, only
 /// the entries that are `wanted` are included.
 pub(crate) async fn archive_of(
-    caller: Caller,
+    access: Access,
     names: Vec<Name>,
+    found: Attributes,
     Options {
         chosen,
         format,
@@ -154,12 +168,7 @@ pub(crate) async fn archive_of(
     }: Options,
     wanted: Wanted<'static>,
 ) -> Result<Response, ApiError> {
-    let access = caller.access().await?;
-    let directory = access
-        .find_directory(&names)
-        .await?
-        .ok_or_else(|| no_directory(&names))?
-        .inode;
+    let directory = found.inode;
     let name = names.last().map_or(&b"files"[..], |name| name.as_bytes());
     let mut tops = Vec::new();
     let all = BTreeSet::from_iter(chosen.iter().map(FilePath::names));
@@ -178,12 +187,21 @@ pub(crate) async fn archive_of(
         });
     }
     if chosen.is_empty() {
+        access.require(&found, LIST).await?;
         tops.push(WalkEntry {
             path: name.to_vec(),
-            attributes: access.attributes(directory).await?,
+            attributes: found.clone(),
         });
     }
-    let excluded = Omitted::in_source(&access, directory).await?.headers(directory);
+    let mut omitted = Omitted::in_source(&access, directory).await?;
+    omitted.hide_unlisted(&access, directory, &names).await?;
+    let mut excluded = omitted.headers(directory);
+    // The random part keeps the name apart from those of the files.
+    let notice = format!("INCOMPLETE-{:08x}.txt", rand::random::<u32>());
+    if access.caller.rights.is_restricted() {
+        excluded.insert(NOTICE_HEADER, ascii(notice.clone()));
+    }
+    let notice = [name, b"/", notice.as_bytes()].concat();
     // The walk holds no page while it waits for the client, so its own entries take that room.
     let bytes = STREAMED_LISTING_BYTES + tops.len() * ENTRY_BYTES;
     let memory = Arc::new(match memory {
@@ -208,6 +226,7 @@ pub(crate) async fn archive_of(
             Format::Tar => Framing::Tar,
             Format::Zip => Framing::Zip(Box::new(ZipFraming::new(access.empty_reservation(Purpose::ZipIndex)))),
         };
+        let mut closed = 0;
         for top in tops {
             let is_tree = top.attributes.kind == FileKind::Directory;
             let start = (top.attributes.inode, [&top.path[..], b"/"].concat());
@@ -216,11 +235,20 @@ pub(crate) async fn archive_of(
                 .within(OWN_ITEMS_MIN, access.empty_reservation(Purpose::WalkEntries));
             let mut next = Step::Entry(top);
             while let Step::Entry(entry) = next {
-                for await bytes in member(&access, &names, entry, &memory, &mut framing) {
+                for await bytes in member(&access, &names, entry, &memory, &mut framing, &mut closed) {
                     yield bytes?;
                 }
                 next = if is_tree { walk.next().await? } else { Step::End };
             }
+            closed += walk.closed;
+        }
+        if closed > 0 {
+            let text = format!("This archive lacks files or folders that you may not read ({closed}).\n");
+            let size = text.len() as u64;
+            yield framing.head(&notice, &Attributes { kind: FileKind::File, mode: 0o644, size, ..found }, None)?;
+            framing.count(text.as_bytes())?;
+            yield text.into();
+            yield framing.padding(size);
         }
         yield framing.finish()?;
     };
@@ -254,13 +282,15 @@ fn options_in(query: &str) -> Result<Options, ApiError> {
     })
 }
 
-/// Streams one entry, or nothing if it has been removed since it was listed.
+/// Streams one entry, or nothing if it has been removed since it was listed. An unreadable file is counted in
+/// `closed`.
 fn member(
     access: &Access,
     directory: &[Name],
     entry: WalkEntry,
     memory: &Arc<Reservation>,
     framing: &mut Framing,
+    closed: &mut u64,
 ) -> impl Stream<Item = anyhow::Result<Bytes>> {
     try_stream! {
         let WalkEntry { path, attributes } = entry;
@@ -272,7 +302,10 @@ fn member(
                 }
             }
             FileKind::File => {
-                if let Some(file) = open(access, directory, &path, attributes.inode).await? {
+                let opened = open(access, directory, &path, attributes.inode).await;
+                if opened.as_ref().is_err_and(|error| error.code == ErrorCode::NotPermitted) {
+                    *closed += 1;
+                } else if let Some(file) = opened? {
                     let attributes = file.attributes()?;
                     yield framing.head(&path, &attributes, None)?;
                     let content = Content::new(access, file, &attributes, memory.clone());

@@ -14,8 +14,9 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use quorumfs_api::errors;
-use quorumfs_proto::Attributes;
+use quorumfs_api::files::MODE_HEADER;
 use quorumfs_proto::object::Object;
+use quorumfs_proto::{Attributes, FsError, InodeNumber};
 
 use crate::connections::monitored_body;
 use crate::files::access::{ATTEMPTS_MAX, Access, Caller, OpenFile, if_exists};
@@ -43,8 +44,9 @@ const DESCRIBING_HEADERS: [HeaderName; 4] = [
 pub(crate) enum Description {
     /// The name of the file.
     ByName,
-    /// The headers of its S3 upload, and its name where they say nothing.
-    AsUploaded,
+    /// For a link, which has found this inode: the headers of its S3 upload, and the name where they say
+    /// nothing.
+    Shared(InodeNumber),
 }
 
 /// Downloads a file, or a byte range of it.
@@ -75,12 +77,12 @@ pub(crate) enum Description {
 pub(crate) async fn download(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let path = FilePath::from_url(crate::files::path_of(request.uri()))?;
     let (head, _) = request.into_parts();
-    download_from(caller, path, head, Description::ByName).await
+    download_from(caller.access().await?, path, head, Description::ByName).await
 }
 
 /// Serves the file at `path`, ignoring the URL in `head`.
 pub(crate) async fn download_from(
-    caller: Caller,
+    access: Access,
     path: FilePath,
     mut head: Parts,
     description: Description,
@@ -89,7 +91,6 @@ pub(crate) async fn download_from(
         // Ranges are defined for GET only (RFC 9110, section 14.2).
         head.headers.remove(RANGE);
     }
-    let access = caller.access().await?;
     let response = until_unchanged(|| attempt(&access, &path, &head, description)).await?;
     response.ok_or_else(|| ApiError::unavailable("the file kept changing while it was being read"))
 }
@@ -113,7 +114,10 @@ async fn attempt(
     head: &Parts,
     description: Description,
 ) -> Result<Option<Response>, ApiError> {
-    let found = locate::find_entry(access, path).await?;
+    let found = match description {
+        Description::ByName => locate::find_entry(access, path).await?,
+        Description::Shared(inode) => if_exists(access.attributes(inode).await)?.ok_or(FsError::NotFound)?,
+    };
     locate::require_file(access, path.names(), &found).await?;
     let Some(file) = access.open(found.inode).await? else {
         return Ok(None);
@@ -122,7 +126,7 @@ async fn attempt(
     let mut response = match conditional::evaluate(&head.headers, &attributes) {
         PreconditionResult::Serve(selected) => {
             let mut object = None;
-            if description == Description::AsUploaded {
+            if description != Description::ByName {
                 let lookup = if_exists(access.object(found.inode, Vec::new()).await)?;
                 match lookup.and_then(|lookup| lookup.found) {
                     Some(found) if conditional::etag(&found.attributes) == conditional::etag(&attributes) => {
@@ -142,6 +146,10 @@ async fn attempt(
         PreconditionResult::PreconditionFailed => return Err(precondition_failed(Some(&attributes))),
     };
     validators(response.headers_mut(), &attributes);
+    if description == Description::ByName {
+        let mode = ascii(format!("{:03o}", attributes.mode & 0o777));
+        response.headers_mut().insert(MODE_HEADER, mode);
+    }
     Ok(Some(response))
 }
 

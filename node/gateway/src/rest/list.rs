@@ -20,6 +20,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use quorumfs_api::errors;
 use quorumfs_api::files::FileEntry;
 use quorumfs_api::time::rfc3339;
+use quorumfs_proto::permissions::LIST;
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 use serde_json::json;
 
@@ -80,6 +81,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, ApiError>
             Ok(Json(json!([])).into_response())
         };
     };
+    access.require(&directory, LIST).await?;
     let mut path = joined(&parameters.prefix.directory);
     if !path.is_empty() {
         path.push(b'/');

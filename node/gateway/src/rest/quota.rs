@@ -38,7 +38,7 @@ fn api_error(error: CallError, path: &[Name]) -> ApiError {
 
 async fn change(caller: Caller, uri: &Uri, limits: Option<QuotaLimits>) -> Result<StatusCode, ApiError> {
     let (access, path, inode) = find(caller, uri).await?;
-    let set = access.change(|filesystem| async move { filesystem.set_quota(inode, limits).await });
+    let set = access.set_quota(inode, limits);
     set.await.map_err(|error| api_error(error, &path))?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -61,7 +61,7 @@ async fn change(caller: Caller, uri: &Uri, limits: Option<QuotaLimits>) -> Resul
 )]
 pub(crate) async fn show(caller: Caller, uri: Uri) -> Result<Json<QuotaView>, ApiError> {
     let (access, path, inode) = find(caller, &uri).await?;
-    let quota = access.call(|filesystem| async move { filesystem.quota(inode).await });
+    let quota = access.quota(inode);
     let quota = quota.await.map_err(|error| api_error(error, &path))?;
     Ok(Json(quota.into()))
 }

@@ -27,7 +27,7 @@ pub(crate) async fn status(caller: Caller) -> Json<Value> {
     };
     let connected = reason.is_none();
     status["client"] = json!(StatusClient { connected, reason });
-    status["copies"] = json!(caller.service.copies.running(&[]));
+    status["copies"] = json!(caller.service.copies.running(&caller.rights, &[]));
     Json(status)
 }
 
@@ -43,5 +43,7 @@ pub(crate) async fn status(caller: Caller) -> Json<Value> {
     )
 )]
 pub(crate) async fn copies(caller: Caller, uri: Uri) -> Result<Json<Vec<StatusCopy>>, ApiError> {
-    Ok(Json(caller.service.copies.running(&names_of(&uri)?)))
+    Ok(Json(
+        caller.service.copies.running(&caller.rights, &names_of(&uri)?),
+    ))
 }

@@ -2,11 +2,13 @@
 
 use axum::Json;
 use axum::extract::Request;
-use axum::http::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderName, LOCATION};
+use axum::http::header::{
+    CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, LOCATION,
+};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use quorumfs_api::errors;
-use quorumfs_api::files::StoredFile;
+use quorumfs_api::files::{MODE_HEADER, MTIME_HEADER, StoredFile};
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::{FsError, Timestamp};
@@ -34,6 +36,8 @@ const IDEMPOTENCY_REPLAYED: HeaderName = HeaderName::from_static("idempotency-re
         ("path" = String, Path, description = "The path: percent-encoded names, separated by slashes"),
         ("If-None-Match" = Option<String>, Header, description = "`*`: store only if the path does not exist"),
         ("If-Match" = Option<String>, Header, description = "ETags: store only if the file has one of them"),
+        ("X-QuorumFS-Mode" = Option<String>, Header, pattern = "^[0-3]?[0-7]{3}$", description = "The permissions of a new file, in octal"),
+        ("X-OC-Mtime" = Option<String>, Header, description = "The modification time, in Unix seconds"),
         ("Idempotency-Key" = Option<String>, Header, description = "Repeating an upload with the same key on the same node replays the first response. Keys are lost when the \
          node restarts; If-None-Match: * has no such limitation"),
     ),
@@ -57,7 +61,7 @@ const IDEMPOTENCY_REPLAYED: HeaderName = HeaderName::from_static("idempotency-re
 pub(crate) async fn upload(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let path = FilePath::from_url(crate::files::path_of(request.uri()))?;
     let guard = Guard::of(request.headers());
-    let (stored, is_replayed) = store(caller, request, &path, guard, Parents::Created, None).await?;
+    let (stored, is_replayed) = store(caller, request, &path, guard, Parents::Created).await?;
     let replayed = is_replayed.then_some([(IDEMPOTENCY_REPLAYED, "true")]);
     Ok((replayed, created(&path, &stored)).into_response())
 }
@@ -70,7 +74,6 @@ pub(crate) async fn store(
     path: &FilePath,
     guard: Guard,
     parents: Parents,
-    mtime: Option<Timestamp>,
 ) -> Result<(Stored, bool), ApiError> {
     let (head, body) = request.into_parts();
     let headers = head.headers;
@@ -83,8 +86,11 @@ pub(crate) async fn store(
         path: path.to_bytes(),
         size_bytes: announced_bytes,
     };
+    // A replayed response is only for those who could have received the first.
+    let rights = &access.caller.rights;
+    let key = key.map(|key| format!("{:?} {:?} {key}", rights.user(), rights.limited_to));
     let pending = match key
-        .map(|key| access.caller.service.idempotency.begin(key, subject))
+        .map(|key| access.caller.service.idempotency.begin(&key, subject))
         .transpose()?
     {
         None => None,
@@ -97,7 +103,8 @@ pub(crate) async fn store(
         wants_absent: conditional::wants_absent(&headers),
         parents,
         guard,
-        mtime,
+        mtime: client_mtime(&headers),
+        mode: client_mode(&headers)?,
         announced_bytes,
     };
     // The server drops this handler if the client disconnects, which cancels the upload.
@@ -151,6 +158,27 @@ fn reject_unsupported(headers: &HeaderMap) -> Result<(), ApiError> {
         );
     }
     Ok(())
+}
+
+/// Returns the modification time that the client supplied, if any.
+pub(crate) fn client_mtime(headers: &HeaderMap) -> Option<Timestamp> {
+    let seconds: f64 = headers.get(MTIME_HEADER)?.to_str().ok()?.trim().parse().ok()?;
+    // Most clients do not preserve fractions of a second anyway.
+    (seconds.is_finite() && seconds.abs() < 1e12).then(|| Timestamp::from_seconds(seconds.floor() as i64))
+}
+
+/// Returns the permissions that the client supplied, if any.
+pub(crate) fn client_mode(headers: &HeaderMap) -> Result<Option<u16>, ApiError> {
+    let invalid =
+        || ErrorCode::InvalidHeader.because(format!("{MODE_HEADER} must be an octal number up to 3777"));
+    let mode = |value: &HeaderValue| value.to_str().ok().and_then(parse_mode).ok_or_else(invalid);
+    headers.get(MODE_HEADER).map(mode).transpose()
+}
+
+pub(crate) fn parse_mode(text: &str) -> Option<u16> {
+    u16::from_str_radix(text.trim(), 8)
+        .ok()
+        .filter(|mode| *mode <= 0o3777)
 }
 
 fn content_length(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {

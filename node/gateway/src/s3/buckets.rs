@@ -16,11 +16,11 @@ use super::syntax::key::{bucket_name, check_new_bucket};
 use super::syntax::listing::{decode_token, encode_token};
 use super::syntax::xml::Xml;
 use super::{folders, stored};
-use crate::files::access::{ATTEMPTS_MAX, changed_each_time, is_outdated};
+use crate::files::access::{ATTEMPTS_MAX, CLOSED_MODE, changed_each_time, is_outdated};
 use crate::files::conditional::Entry;
 use crate::files::entries::Entries;
 use crate::files::error::CallError;
-use crate::files::locate::{display_names, kind_name};
+use crate::files::locate::kind_name;
 
 /// The region that buckets report, which is the default of most clients. Requests may be signed for any
 /// region.
@@ -41,7 +41,7 @@ pub(super) async fn list(request: S3Request) -> Result<Response, S3Error> {
     }
     let mut buckets = BTreeMap::new();
     let mut is_truncated = false;
-    if let Some(home) = access.find_directory(&access.caller.home).await? {
+    if let Some(home) = access.find_directory(&access.caller.rights.home).await? {
         let mut children = Entries::of(home.inode);
         while let Some(entry) = children.next(access).await? {
             let name = entry.name.to_string();
@@ -115,16 +115,9 @@ pub(super) async fn create(mut request: S3Request) -> Result<Response, S3Error> 
         .transpose()?;
     let access = &request.access;
     let path = &request.bucket_path;
-    // The token's directory is created too if it is missing, as by a REST upload. The token's holder has no
-    // other way to do that.
-    for _ in 0..ATTEMPTS_MAX + access.caller.home.len() {
+    for _ in 0..ATTEMPTS_MAX {
         let resolved = Resolved::of(access, path, 0).await?;
-        if resolved.lookup.blocked_by.is_some() {
-            let home = display_names(&access.caller.home);
-            return Err(Code::AccessDenied.because(format!(
-                "the token is restricted to '{home}', which is not a directory; use another token"
-            )));
-        }
+        access.require_home(resolved.lookup.directories.len() - 1)?;
         // Clients such as rclone create the bucket before they upload, so an existing one need not have a
         // valid name.
         match resolved.lookup.found.as_ref().map(|found| found.attributes.kind) {
@@ -137,16 +130,12 @@ pub(super) async fn create(mut request: S3Request) -> Result<Response, S3Error> 
             }
             None => path.last().map_or(Ok(()), check_new_bucket)?,
         }
-        let is_bucket = resolved.missing_parents().is_empty();
-        let setting = match ownership {
-            Some(ownership) if is_bucket => Some(stored::setting(
-                Target::Created(0),
-                Ownership::ATTRIBUTE,
-                ownership.name(),
-            )),
-            _ => None,
-        };
-        if folders::create(access, &resolved, setting).await?.is_some() && is_bucket {
+        let setting = ownership
+            .map(|ownership| stored::setting(Target::Created(0), Ownership::ATTRIBUTE, ownership.name()));
+        if folders::create(access, &resolved, Some(CLOSED_MODE), setting)
+            .await?
+            .is_some()
+        {
             return Ok([("location", format!("/{}", request.bucket()))].into_response());
         }
     }

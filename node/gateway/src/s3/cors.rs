@@ -6,6 +6,7 @@
 use axum::http::header::{ORIGIN, VARY};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
+use quorumfs_proto::permissions::READ;
 use quorumfs_proto::{Attributes, Name};
 
 use super::options::S3Options;
@@ -30,7 +31,9 @@ async fn read(access: &Access, bucket: &Attributes) -> Result<Result<Cors, Strin
 }
 
 pub(super) async fn get(request: S3Request) -> Result<Response, S3Error> {
-    let rules = read(&request.access, &request.find_bucket().await?).await?;
+    let bucket = request.find_bucket().await?;
+    request.access.require(&bucket, READ).await?;
+    let rules = read(&request.access, &bucket).await?;
     let rules = rules.map_err(|reason| Code::NoSuchCORSConfiguration.because(reason))?;
     Ok(rules.document().into_response())
 }

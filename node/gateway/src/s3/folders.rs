@@ -10,8 +10,7 @@ use quorumfs_proto::key_listing::UPLOADS_DIRECTORY;
 use quorumfs_proto::limits::COMMAND_OPERATIONS_MAX;
 use quorumfs_proto::object::{Object, ObjectChange, ObjectRecord};
 use quorumfs_proto::path_lock::PathUse;
-use quorumfs_proto::query::EntryDetail;
-use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Outcome, Query};
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Outcome};
 
 use super::conditions::WriteCondition;
 use super::lookup::Resolved;
@@ -24,8 +23,8 @@ use crate::files::error::CallError;
 
 /// The maximum number of directories that one request visits to clear a name of hidden directories.
 const CLEARING_STEPS_MAX: usize = 1024;
-/// The maximum number of directories that one command prunes. Each takes three operations.
-const PRUNED_PER_COMMAND_MAX: usize = 64;
+/// The maximum number of directories that one command prunes. Each takes up to six operations.
+const PRUNED_PER_COMMAND_MAX: usize = 40;
 /// The number of directories that one command removes. Each takes up to three operations, and the top needs a
 /// few more.
 const REMOVED_PER_COMMAND: usize = COMMAND_OPERATIONS_MAX / 4;
@@ -48,12 +47,12 @@ pub(super) async fn put(
         resolved.require_kind(FileKind::Directory)?;
         condition.check(resolved.object(true))?;
         if !resolved.missing_parents().is_empty() {
-            create(access, &resolved, Some(marking(ObjectChange::Implicit))).await?;
+            create(access, &resolved, None, Some(marking(ObjectChange::Implicit))).await?;
             continue;
         }
         let change = ObjectChange::record(record.clone());
         let marked = match &resolved.lookup.found {
-            None => create(access, &resolved, Some(marking(change))).await?,
+            None => create(access, &resolved, None, Some(marking(change))).await?,
             Some(found) => {
                 let directory = found.attributes.inode;
                 let mut operations = resolved.unlocked(PathUse::Changes);
@@ -91,6 +90,7 @@ fn marking(change: ObjectChange) -> Operation {
 pub(super) async fn create(
     access: &Access,
     resolved: &Resolved<'_>,
+    mode: Option<u16>,
     last: Option<Operation>,
 ) -> Result<Option<Attributes>, CallError> {
     let mut then = resolved.unlocked(PathUse::Adds);
@@ -98,7 +98,7 @@ pub(super) async fn create(
     let made = access.create(
         &resolved.directory,
         resolved.entry().name(),
-        NewKind::Directory,
+        (NewKind::Directory, mode),
         then,
     );
     unless_outdated(made.await)
@@ -151,8 +151,8 @@ pub(super) async fn clear_hidden(access: &Access, top: &[Name], bucket_depth: us
         let Some(found) = resolved.lookup.found.filter(|found| found.is_implicit) else {
             break;
         };
-        let first = Query::read_directory(found.attributes.inode, 0, 512, EntryDetail::Name);
-        let page = unless_outdated(access.query(first).await)?.unwrap_or_default();
+        let page =
+            unless_outdated(access.page(found.attributes.inode, 0, Some(512)).await)?.unwrap_or_default();
         let Some(entry) = page.entries.into_iter().next() else {
             break;
         };
@@ -299,7 +299,7 @@ pub(super) async fn remove_empty_tree(access: &Access, top: &Entry, key: &str) -
         return Err(Obstacle::BucketSettings);
     }
     removals.reverse();
-    for batch in removals.chunks(REMOVED_PER_COMMAND) {
+    for batch in removals.chunks(access.operations_max(REMOVED_PER_COMMAND)) {
         access.apply([&required[..], &batch.concat()].concat()).await?;
     }
     Ok(())

@@ -7,15 +7,16 @@ use std::time::Duration;
 
 use axum::response::{IntoResponse as _, Response};
 use quorumfs_proto::key_listing::{KeyEntry, KeyQuery, PageEnd, after_prefix};
+use quorumfs_proto::permissions::{LIST, READ};
 use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{FsError, InodeNumber, Name, Operation, Query};
+use quorumfs_proto::{FsError, InodeNumber, Name, Operation};
 use tokio::time::Instant;
 
 use super::request::{S3Request, no_such_bucket};
 use super::syntax::error::S3Error;
 use super::syntax::key::Key;
 use super::syntax::listing::{ListVersion, Listing};
-use crate::files::access::{Access, fs_result, if_exists};
+use crate::files::access::{Access, fs_result, if_exists, if_visible};
 use crate::files::entries::Entries;
 
 /// After this time, a request does without an index, so that its client does not time out. The next request
@@ -28,7 +29,7 @@ pub(super) async fn list(request: S3Request, version: ListVersion) -> Result<Res
     let query = listing.query(&request.bucket_path);
     let entries = match snapshots_in_prefix(access, &query).await? {
         Some((key, directory)) => read_snapshots(access, query, &key, directory).await?,
-        None => read_keys(access, query).await?.ok_or_else(no_such_bucket)?,
+        None => read_keys(access, query, None).await?.ok_or_else(no_such_bucket)?,
     };
     Ok(listing.document(request.bucket(), &entries).into_response())
 }
@@ -66,7 +67,12 @@ async fn read_snapshots(
     while let Some(entry) = children.next(access).await? {
         let base = format!("{key}{}/", entry.name);
         if base.starts_with(&query.prefix) || query.prefix.starts_with(&base) {
-            trees.push((base, entry.inode));
+            // One snapshot in which the directory is closed must not end the listing of the others.
+            if let Some(top) = &entry.attributes
+                && (query.prefix.starts_with(&base) || access.may(top, LIST).await?)
+            {
+                trees.push((base, entry.inode));
+            }
         }
     }
     trees.sort_unstable();
@@ -84,24 +90,62 @@ async fn read_snapshots(
                 entries_max: query.entries_max - entries.len(),
                 ..query.clone()
             };
-            entries.extend(read_keys(access, tree).await?.unwrap_or_default());
+            entries.extend(
+                read_keys(access, tree, Some(&query.path))
+                    .await?
+                    .unwrap_or_default(),
+            );
         }
     }
     Ok(entries)
+}
+
+/// Drops the keys in a snapshot that today's permissions hide, of which the leader knows nothing.
+async fn open_today(
+    access: &Access,
+    bucket: &[Name],
+    prefix: &str,
+    entries: Vec<KeyEntry>,
+) -> Result<Vec<KeyEntry>, S3Error> {
+    let depth = bucket.len() + prefix.matches('/').count();
+    let mut open = Vec::new();
+    for entry in entries {
+        let names = entry.key.split('/').flat_map(|name| Name::new(name.to_string()));
+        let path = Vec::from_iter(bucket.iter().cloned().chain(names));
+        // The ETag of a file is a digest of its data. A common prefix may end in the middle of a name.
+        let is_whole = entry.object.is_some() || entry.key.ends_with('/');
+        let end = path.len() - usize::from(!is_whole);
+        if access.would_list(depth, &path[..end]).await?
+            && let Some(found) = if_visible(access.resolve(&path[..end]).await)?
+            && (entry.key.ends_with('/') || access.may(&found, READ).await?)
+        {
+            open.push(entry);
+        }
+    }
+    Ok(open)
 }
 
 /// Returns the first `query.entries_max` entries, or `None` if the directory does not exist.
 ///
 /// Large directories are indexed on the way. Fewer entries than requested means that no more exist, however
 /// many queries that takes. Usually it takes one.
-async fn read_keys(access: &Access, mut query: KeyQuery) -> Result<Option<Vec<KeyEntry>>, S3Error> {
+///
+/// In a snapshot, `bucket` is the path at which the keys begin.
+async fn read_keys(
+    access: &Access,
+    mut query: KeyQuery,
+    bucket: Option<&[Name]>,
+) -> Result<Option<Vec<KeyEntry>>, S3Error> {
     let began = Instant::now();
     let mut entries = Vec::new();
     loop {
-        let page = match fs_result(access.query(Query::list_keys(query.clone())).await)? {
+        let mut page = match fs_result(access.keys(query.clone()).await)? {
             Err(FsError::Stale | FsError::NotDirectory) => return Ok(None),
             page => page?,
         };
+        if let Some(bucket) = bucket.filter(|_| access.caller.rights.user().is_some()) {
+            page.entries = open_today(access, bucket, &query.prefix, page.entries).await?;
+        }
         query.entries_max = query.entries_max.saturating_sub(page.entries.len());
         query.position = page.position;
         entries.extend(page.entries);

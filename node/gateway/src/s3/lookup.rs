@@ -6,14 +6,14 @@
 
 use quorumfs_proto::object::{Object, ObjectDetail, ObjectLookup, Part};
 use quorumfs_proto::path_lock::PathUse;
-use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, Query};
+use quorumfs_proto::permissions::READ;
+use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation};
 
 use super::public::blocked_at;
 use super::request::{self, no_such_bucket, no_such_key};
 use super::syntax::error::{Code, S3Error};
 use crate::files::access::{Access, OpenFile, if_exists};
 use crate::files::conditional::{Entry, unlocked};
-use crate::files::error::CallError;
 use crate::files::locate::kind_name;
 
 /// Whether `found` is the object of a key that does or does not end in a slash.
@@ -135,7 +135,9 @@ pub(super) async fn find(
     detail: ObjectDetail,
 ) -> Result<Found, S3Error> {
     let path = at.path.names();
-    let (mut lookup, mut file) = look_up(access, InodeNumber::ROOT, path, detail).await?;
+    let (mut lookup, mut file) = access
+        .object_with(InodeNumber::ROOT, path.to_vec(), detail)
+        .await?;
     let bucket = lookup.directories.get(at.bucket_path.len());
     let is_replaced = at.bucket_inode != bucket.map(|bucket| bucket.attributes.inode);
     if at.bucket_inode.is_some() && (is_replaced || Box::pin(blocked_at(access, &lookup)).await?.is_some()) {
@@ -146,7 +148,7 @@ pub(super) async fn find(
         let Some(past) = if_exists(access.resolve(path).await)? else {
             return Err(at.missing(access).await);
         };
-        (lookup, file) = look_up(access, past.inode, &[], detail).await?;
+        (lookup, file) = access.object_with(past.inode, Vec::new(), detail).await?;
     } else if lookup.directories.len() <= at.bucket_path.len() {
         return Err(no_such_bucket());
     }
@@ -154,27 +156,11 @@ pub(super) async fn find(
     let mut object = found
         .filter(|found| is_object(found, at.key.is_folder()))
         .ok_or_else(no_such_key)?;
+    access.require(&object.attributes, READ).await?;
     if at.key.is_folder() {
         object.attributes.size = 0;
     } else if detail.extents && file.is_none() {
         return Err(FsError::Stale.into());
     }
     Ok(Found { object, parts, file })
-}
-
-async fn look_up(
-    access: &Access,
-    from: InodeNumber,
-    path: &[Name],
-    detail: ObjectDetail,
-) -> Result<(Box<ObjectLookup>, Option<OpenFile>), CallError> {
-    let path = path.to_vec();
-    if !detail.extents {
-        return Ok((access.query(Query::object(from, path, detail)).await?, None));
-    }
-    let opened = access.call(|filesystem| async move {
-        let (lookup, handle) = filesystem.open_object(from, path, detail.parts).await?;
-        Ok((lookup, handle.map(|handle| OpenFile::new(filesystem, handle))))
-    });
-    opened.await
 }

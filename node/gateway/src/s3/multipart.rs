@@ -69,7 +69,8 @@ pub(super) async fn create(request: S3Request) -> Result<Response, S3Error> {
     let id = new_id();
     let mut operations = Upload::creation(&request.access, &bucket, &id, object.key.as_str(), record).await?;
     operations.push(unlocked(upload_path(&request, &id), PathUse::Adds));
-    fs_result(request.access.apply(operations).await)?.map_err(|error| match error {
+    // The permission to write the key suffices, although the upload is recorded at the top of the bucket.
+    fs_result(request.access.apply_unchecked(operations).await)?.map_err(|error| match error {
         FsError::NotFound | FsError::Stale => no_such_bucket(),
         FsError::Exists | FsError::NotDirectory => {
             Code::KeyConflict.because("the bucket's .s3-uploads is not a directory; remove it on a mount")
@@ -92,8 +93,9 @@ pub(super) async fn abort(request: S3Request) -> Result<Response, S3Error> {
     // Without this condition, the leader must recall the write leases of all mounts. It fails only if a part
     // has just arrived.
     let if_unchanged = [vec![upload.unchanged()], operations.clone()].concat();
-    if if_exists(request.access.apply(if_unchanged).await)?.is_none() {
-        if_exists(request.access.apply(operations).await)?.ok_or_else(no_such_upload)?;
+    let access = request.access.unchecked_in(upload.parent);
+    if if_exists(access.apply(if_unchanged).await)?.is_none() {
+        if_exists(access.apply(operations).await)?.ok_or_else(no_such_upload)?;
     }
     prune(&request.access, upload.bucket).await;
     Ok(StatusCode::NO_CONTENT.into_response())
@@ -342,8 +344,9 @@ async fn try_complete(request: &S3Request, completion: &Completion) -> Result<Op
         size += attributes.size;
     }
     let (checksum, parts) = completion.verify(upload.record.checksum.as_ref(), &stored)?;
-    let mut write =
-        ObjectWrite::prepare(request, request.object()?.path, condition, Parents::Created).await?;
+    let mut write = ObjectWrite::prepare(request, request.object()?.path, condition, Parents::Created)
+        .await?
+        .ending_upload_in(upload.parent);
     let (staged, file) = write
         .create_unnamed(vec![completing(upload.directory.inode, 0)])
         .await?;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{InodeNumber, Name};
 
 use super::syntax::error::S3Error;
+use crate::files::Rights;
 use crate::files::error::ApiError;
 
 /// The dependencies of the S3 API.
@@ -68,17 +68,15 @@ pub struct Identity {
     /// The secret access key; `None` if the request needs no credentials, in which case no signature is
     /// verified.
     pub secret: Option<String>,
-    /// The directory that contains the buckets.
-    pub home: Vec<Name>,
-    /// The owner of the entries that the holder creates, if the token names one.
-    pub owner: Option<Owner>,
-    /// The holder's permissions.
+    /// The holder's rights. Their directory contains the buckets.
+    pub rights: Rights,
+    /// The holder's scope.
     pub permits: Permits,
 }
 
 impl Identity {
     /// Returns the path of the holder's bucket with this name.
     pub(super) fn path_of(&self, bucket: &Name) -> Vec<Name> {
-        self.home.iter().chain([bucket]).cloned().collect()
+        self.rights.home.iter().chain([bucket]).cloned().collect()
     }
 }

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - Such a visitor can only get or head an object by its key. It reaches no listing, tag, snapshot or
 //!   unfinished upload, and chooses no header of the response.
+//! - Below the bucket's own directory, a visitor has the permissions of "other" users.
 //! - A visitor reads nothing below a directory with a public access block. Each read checks that, because a
 //!   rename, a restore or a mount can bring a block into a public bucket.
 
@@ -24,6 +25,7 @@ use super::syntax::operation::Operation;
 use super::syntax::settings::Readers;
 use crate::files::access::Access;
 use crate::files::error::ErrorCode;
+use crate::files::{Actor, Rights};
 
 /// If `head` is an unsigned read of an object in a public bucket, returns the visitor's identity and the
 /// bucket's directory.
@@ -50,12 +52,14 @@ pub(super) async fn visitor(
     }
     let identity = Identity {
         secret: None,
-        home: bucket
-            .path
-            .split_last()
-            .map_or(&[][..], |(_, home)| home)
-            .to_vec(),
-        owner: None,
+        rights: Rights {
+            actor: Actor::Guests {
+                like: [(None, None)].into(),
+                // A bucket is closed to other users of the filesystem, so its own mode says nothing here.
+                granted_depth: bucket.path.len() + 1,
+            },
+            ..Rights::unchecked(bucket.path.split_last().map_or(&[], |(_, home)| home))
+        },
         permits: Box::new(move |intent, path| {
             if intent == Intent::Read && path.starts_with(&bucket.path) {
                 Ok(())

@@ -84,7 +84,7 @@ impl Object {
 impl S3Request {
     /// Returns the name of the bucket.
     pub(super) fn bucket(&self) -> &str {
-        let name = self.bucket_path.get(self.access.caller.home.len());
+        let name = self.bucket_path.get(self.access.caller.rights.home.len());
         name.and_then(|name| str::from_utf8(name.as_bytes()).ok())
             .unwrap_or_default()
     }

@@ -21,7 +21,7 @@ use axum::response::Response;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quorumfs_proto::{InodeNumber, Name, Timestamp};
+use quorumfs_proto::{InodeNumber, Timestamp};
 
 use super::options::{Identity, Intent, S3Options};
 use super::request::{Object, Payload, S3Request};
@@ -39,7 +39,7 @@ use super::{
 };
 use crate::connections::{ClientProgress, lingering};
 use crate::files::access::Caller;
-use crate::files::{Service, media, origin};
+use crate::files::{Rights, Service, media, origin};
 
 #[derive(Clone)]
 struct Server {
@@ -126,7 +126,12 @@ impl Exchange {
         let mut head = Head::parse(parts, &options.domains)?;
         self.operation = head.operation;
         if head.operation == Operation::Preflight {
-            return Box::pin(cors::preflight(self.caller(&[]), options, &head)).await;
+            return Box::pin(cors::preflight(
+                self.caller(Rights::unchecked(&[])),
+                options,
+                &head,
+            ))
+            .await;
         }
         let (client, success) = self.authenticate(&mut head, &mut body).await?;
         let is_visitor = client.visited.is_some();
@@ -145,16 +150,11 @@ impl Exchange {
         })
     }
 
-    fn caller(&self, home: &[Name]) -> Caller {
+    fn caller(&self, rights: Rights) -> Caller {
         Caller {
             service: Arc::clone(&self.server.service),
             progress: Arc::clone(&self.progress),
-            home: if home.is_empty() {
-                Arc::default()
-            } else {
-                home.into()
-            },
-            owner: None,
+            rights,
         }
     }
 
@@ -187,7 +187,7 @@ impl Exchange {
             head.address.bucket(),
         ) {
             let path = identity.path_of(bucket);
-            let permitted = Box::pin(cors::permit(self.caller(&[]), &path, request)).await;
+            let permitted = Box::pin(cors::permit(self.caller(Rights::unchecked(&[])), &path, request)).await;
             self.cors = permitted.map_err(public::for_visitor)?.unwrap_or_default();
         }
         let now_s = Timestamp::from(SystemTime::now()).seconds;
@@ -220,7 +220,7 @@ impl Exchange {
             visited,
         } = client;
         let (bucket_path, key) = match head.address {
-            Address::Service => (identity.home.clone(), None),
+            Address::Service => (identity.rights.home.to_vec(), None),
             Address::Bucket(bucket) => (identity.path_of(&bucket), None),
             Address::Object(bucket, key) => (identity.path_of(&bucket), Some(key)),
         };
@@ -249,11 +249,7 @@ impl Exchange {
         head.operation.check_conditions(&head.headers)?;
         unsupported::check_version(head.parameters.get("versionId"))?;
 
-        let caller = Caller {
-            owner: identity.owner,
-            ..self.caller(&identity.home)
-        };
-        let access = caller.access().await?;
+        let access = self.caller(identity.rights).access().await?;
         Ok(S3Request {
             access,
             options: Arc::clone(&self.server.options),

@@ -7,6 +7,7 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse as _, Response};
 use quorumfs_proto::FileKind;
+use quorumfs_proto::permissions::READ;
 
 use super::public::{has_object_acl, has_public_acl, is_public, served_by};
 use super::request::S3Request;
@@ -32,7 +33,10 @@ async fn find(request: &S3Request) -> Result<Setting, S3Error> {
         }
         Setting::of_object(&request.parameters)
     } else {
-        request.find_bucket().await?;
+        request
+            .access
+            .require(&request.find_bucket().await?, READ)
+            .await?;
         Setting::of_bucket(&request.parameters)
     };
     setting.ok_or_else(|| Code::InternalError.because("the request names no setting"))

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use quorumfs_proto::command::{Target, XattrMode};
-use quorumfs_proto::{Attributes, FsError, Operation, Query, XattrName};
+use quorumfs_proto::{Attributes, FsError, Operation, XattrName};
 
 use super::request::{S3Request, no_such_bucket};
 use super::syntax::error::S3Error;
@@ -23,11 +23,7 @@ pub(super) async fn read(
     if directory.xattr_count == 0 {
         return Ok(None);
     }
-    match fs_result(
-        access
-            .query(Query::xattr(directory.inode, name_of(attribute)))
-            .await,
-    )? {
+    match fs_result(access.setting(directory.inode, name_of(attribute)).await)? {
         Ok(value) => Ok(Some(value)),
         Err(FsError::NoAttribute) => Ok(None),
         Err(FsError::NotFound | FsError::Stale) => Err(no_such_bucket()),

@@ -5,10 +5,11 @@
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
+use quorumfs_proto::Operation;
 use quorumfs_proto::command::Target;
 use quorumfs_proto::object::{ObjectChange, ObjectDetail};
 use quorumfs_proto::path_lock::PathUse;
-use quorumfs_proto::{Operation, Query};
+use quorumfs_proto::permissions::READ;
 
 use super::lookup::{self, Resolved};
 use super::request::{S3Request, no_such_key};
@@ -39,6 +40,7 @@ async fn replace(request: &S3Request, tags: &Tags) -> Result<(), S3Error> {
     for _ in 0..ATTEMPTS_MAX {
         let resolved = Resolved::of(access, at.path.names(), at.bucket_path.len()).await?;
         let found = resolved.object(at.key.is_folder()).ok_or_else(no_such_key)?;
+        access.require(&found.attributes, READ).await?;
         if Tags::of(found.record.as_ref()) == *tags {
             return Ok(());
         }
@@ -51,7 +53,7 @@ async fn replace(request: &S3Request, tags: &Tags) -> Result<(), S3Error> {
                 parts: true,
                 extents: false,
             };
-            let Some(lookup) = unless_outdated(access.query(Query::object(inode, Vec::new(), detail)).await)?
+            let Some((lookup, _)) = unless_outdated(access.object_with(inode, Vec::new(), detail).await)?
             else {
                 continue;
             };

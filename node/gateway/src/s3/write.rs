@@ -54,6 +54,7 @@ impl ObjectWrite {
             parents,
             guard: Guard::default(),
             mtime: None,
+            mode: None,
             announced_bytes: None,
         };
         let bucket_depth = request.bucket_path.len();
@@ -64,6 +65,12 @@ impl ObjectWrite {
             condition,
             target,
         })
+    }
+
+    /// Lets the command that commits the object also remove an upload from the directory `uploads`.
+    pub(super) fn ending_upload_in(mut self, uploads: InodeNumber) -> ObjectWrite {
+        self.upload.access = self.upload.access.unchecked_in(uploads);
+        self
     }
 
     /// Receives and verifies the body.

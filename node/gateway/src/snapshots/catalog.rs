@@ -1,14 +1,8 @@
 //! Looks up, creates and deletes snapshots by name, and converts failures into descriptive API errors.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use axum::http::Uri;
 use jiff::tz::TimeZone;
 use quorumfs_api::snapshots::DetailedSnapshot;
-use quorumfs_client::{Client, without_time_limit};
-use quorumfs_fs::Filesystem;
-use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::snapshot::{
     SNAPSHOT_NAME_BYTES_MAX, SNAPSHOTS_MAX, Snapshot, SnapshotAction, SnapshotId, SnapshotKind,
     UnfinishedMount,
@@ -19,21 +13,13 @@ use crate::files::access::{Access, fs_result};
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::names_of;
 
-/// Applies `action` with the rights of an administrator.
-async fn administer(
-    filesystem: Arc<Filesystem<Client>>,
-    action: SnapshotAction,
-) -> Result<(Option<Snapshot>, Vec<UnfinishedMount>), FsError> {
-    filesystem.snapshots().administer_reporting(action).await
-}
-
 impl Access {
     /// Applies `action`. The caller explains a rejection, which is the inner error.
     pub(crate) async fn change_snapshots(
         &self,
         action: SnapshotAction,
     ) -> Result<Result<Option<Snapshot>, FsError>, ApiError> {
-        let changed = self.change(|filesystem| administer(filesystem, action)).await;
+        let changed = self.administer_snapshots(action).await;
         fs_result(changed.map(|(snapshot, _)| snapshot))
     }
 
@@ -41,6 +27,15 @@ impl Access {
         let mut all = self.query(Query::snapshots()).await?.snapshots.into_iter();
         all.find(|snapshot| snapshot.name == *name)
             .ok_or_else(|| no_snapshot(name))
+    }
+
+    /// Like [`Access::snapshot`], for a request that reads its files.
+    pub(crate) async fn readable_snapshot(&self, name: &Name) -> Result<Snapshot, ApiError> {
+        let snapshot = self.snapshot(name).await?;
+        if self.caller.rights.is_restricted() || !self.is_after_horizon(snapshot.id).await? {
+            return Err(hidden_snapshot(name));
+        }
+        Ok(snapshot)
     }
 
     pub(crate) async fn detailed_snapshot(&self, name: &Name) -> Result<DetailedSnapshot, ApiError> {
@@ -69,17 +64,13 @@ impl Access {
         name: Name,
         kind: SnapshotKind,
     ) -> Result<(Snapshot, Vec<UnfinishedMount>), ApiError> {
-        // The leader may have to evict an unresponsive mount first, which needs a longer timeout. A missing
-        // quorum is still reported within the normal one.
+        // The creation has a longer timeout, but a missing quorum is reported within the normal one.
         self.attributes(InodeNumber::ROOT.in_snapshot(SnapshotId::LIST))
             .await?;
-        let patient = Access {
-            timeout: self.timeout + Duration::from_secs((*WriteBackSettings::EVICTION_S.end()).into()),
-            ..self.clone()
-        };
-        let action = SnapshotAction::Create(name.clone(), kind);
-        let create = |filesystem| without_time_limit(administer(filesystem, action));
-        match fs_result(patient.change(create).await)? {
+        match fs_result(
+            self.administer_snapshots(SnapshotAction::Create(name.clone(), kind))
+                .await,
+        )? {
             Err(FsError::Exists) => Err(ErrorCode::Exists
                 .because(format!("snapshot '{name}' already exists"))
                 .hint("choose another name")),
@@ -144,6 +135,13 @@ pub(crate) fn snapshot_name(text: &[u8]) -> Result<Name, ApiError> {
 /// 400 if it is not a valid snapshot name.
 pub fn named_in(uri: &Uri) -> Result<Name, ApiError> {
     snapshot_name(names_of(uri)?.first().map_or(b"", Name::as_bytes))
+}
+
+/// Returns the 403 for a snapshot that is older than the token.
+pub fn hidden_snapshot(name: &Name) -> ApiError {
+    ErrorCode::NotPermitted
+        .because(format!("the snapshot '{name}' is older than the token"))
+        .hint("use a newer snapshot, or a token with the scope admin")
 }
 
 /// Returns the 404 for a snapshot that does not exist.

@@ -16,7 +16,7 @@ use utoipa_axum::routes;
 use crate::files::Service;
 use crate::openapi::with_empty_path;
 
-pub use self::catalog::{named_in as snapshot_named_in, no_snapshot};
+pub use self::catalog::{hidden_snapshot, named_in as snapshot_named_in, no_snapshot};
 
 pub(super) fn routes() -> OpenApiRouter<Arc<Service>> {
     OpenApiRouter::new()

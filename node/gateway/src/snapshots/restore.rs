@@ -20,7 +20,7 @@ use self::rebuild::{Rebuild, RestoreCommands};
 use self::spared::Spared;
 use self::survey::{Preview, QuotaForecast, Survey};
 use super::catalog::{no_snapshot, snapshot_name};
-use super::versions::{in_no_snapshot, is_same_version, path_in};
+use super::versions::{in_no_snapshot, is_same_version};
 use crate::files::access::{Access, Caller, fs_result};
 use crate::files::conditional::unlocked;
 use crate::files::error::{ApiError, CallError, ErrorCode};
@@ -37,7 +37,8 @@ use crate::files::{MountCertificate, Unprivileged};
 /// File data is shared with the snapshot, not copied. Before anything is replaced, a new snapshot is taken.
 /// `/copies` reports the progress. An administrator's restore to the original path also revives the mount
 /// tokens and the public access of deleted directories. No restore lifts a public access block, and a token
-/// with a fixed owner keeps the owner, mode and ACLs of existing entries.
+/// with a fixed owner makes a copy with that user's permissions, which keeps the owner, mode and ACLs of
+/// existing entries.
 #[utoipa::path(
     post,
     path = "/restore/{*path}",
@@ -63,7 +64,7 @@ pub(crate) async fn restore(
 ) -> Result<Json<Restored>, ApiError> {
     let request: RestoreRequest = json_body_or_none(body, r#"{"at": "2026-12-24T18:00:00+01:00"}"#)?;
     let path = names_of(&uri)?;
-    let home = caller.home.clone();
+    let home = caller.rights.home.clone();
     let to = match &request.to {
         Some(to) => FilePath::from_url(&encode_path(to.trim_matches('/').as_bytes()))?
             .names()
@@ -74,23 +75,24 @@ pub(crate) async fn restore(
         let message = format!("the token is restricted to /{}/", display_names(&home));
         return Err(ErrorCode::NotPermitted.because(message));
     }
-    let access = caller.access().await?;
+    let access = caller.access().await?.building();
     let present = fs_result(access.resolve(&path).await)?.ok();
-    let depth = usize::from(request.depth.unwrap_or(0))
-        .max(home.len())
-        .min(path.len());
+    let depth = usize::from(request.depth.unwrap_or(0)).min(path.len());
     let versions = access.versions(&path, depth).await?;
     let newest = present
         .iter()
         .chain(versions.iter().flat_map(|version| &version.found))
         .next()
         .map(|newest| newest.inode);
-    let keeps_permissions = access.caller.owner.is_some();
+    let keeps_permissions = access.caller.rights.owner.is_some();
     let version = choose(&request, versions, &path, present.as_ref(), keeps_permissions)?;
     if to != path && fs_result(access.resolve(&to).await)?.is_ok() {
         return Err(ErrorCode::Exists
             .because(format!("'/{}' already exists", display_names(&to)))
             .hint("choose a destination that does not exist"));
+    }
+    if to != path || present.is_none() {
+        access.require_home(to.len().saturating_sub(1))?;
     }
     let top = Pair {
         // The checks and the preview ignore the name of the top-level entry.
@@ -118,7 +120,7 @@ pub(crate) async fn restore(
         .caller
         .service
         .copies
-        .begin(&path_in(&version, &path), &to)?;
+        .begin(&access.caller.rights, &version.path(&path), &to)?;
     let rebinds = to == path && unprivileged.is_none() && mount.is_none();
     let source = version.found.as_ref().map(|found| found.inode);
     let protection = Protection::of(&access, version.snapshot.id, source.zip(newest)).await?;
@@ -328,7 +330,8 @@ async fn public_buckets(access: &Access, from: &[Name], to: &[Name]) -> Option<V
     let all = (access.caller.service.node.public_buckets)().await?;
     let concerned = all.into_iter().filter(|(path, bucket)| {
         let overlaps = |other: &[Name]| path.starts_with(other) || other.starts_with(path);
-        overlaps(to) || (overlaps(from) && !bucket.served)
+        let is_hidden = access.caller.rights.is_restricted() && !bucket.served;
+        !is_hidden && (overlaps(to) || (overlaps(from) && !bucket.served))
     });
     Some(concerned.map(|(_, bucket)| bucket).collect())
 }
@@ -345,8 +348,9 @@ async fn parent_at(rebuild: &Rebuild, path: &[Name], snapshot: &Snapshot) -> Res
                 .because(format!("'/{}' is not a directory", display_names(&path[..=at]))));
         }
     };
+    access.require_home(existing)?;
     for at in existing..path.len() {
-        let versions = access.versions(&path[..=at], access.caller.home.len()).await?;
+        let versions = access.versions(&path[..=at], 0).await?;
         let wanted = versions
             .into_iter()
             .find(|version| version.snapshot.id == snapshot.id)

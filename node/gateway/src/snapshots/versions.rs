@@ -1,15 +1,13 @@
 //! `/versions/{path}`: the earlier versions of a path, and the entries that were deleted from a directory.
 
-use std::collections::BTreeSet;
-
 use axum::Json;
 use axum::http::Uri;
 use quorumfs_api::errors;
 use quorumfs_api::snapshots::{VersionView, VersionsView};
-use quorumfs_proto::snapshot::{DeletedEntries, DeletedEntry, Snapshot, Version};
-use quorumfs_proto::{Attributes, FileKind, Name, Query};
+use quorumfs_proto::snapshot::{DeletedEntries, DeletedEntry, Snapshot};
+use quorumfs_proto::{Attributes, FileKind, Name};
 
-use crate::files::access::{Access, Caller, fs_result};
+use crate::files::access::{Caller, fs_result};
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::locate::display_names;
 use crate::files::names_of;
@@ -44,7 +42,7 @@ pub(crate) async fn versions(caller: Caller, uri: Uri) -> Result<Json<VersionsVi
             attributes,
         }),
     };
-    let all = access.versions(&path, access.caller.home.len()).await?;
+    let all = access.versions(&path, 0).await?;
     let mut found: Vec<_> = all
         .iter()
         .filter_map(|version| Some((version, version.found.clone()?)))
@@ -53,14 +51,7 @@ pub(crate) async fn versions(caller: Caller, uri: Uri) -> Result<Json<VersionsVi
     let lost = match &present {
         None if found.is_empty() => return Err(in_no_snapshot(&path)),
         Some(directory) if directory.kind == FileKind::Directory => {
-            let mut deleted = access.query(Query::deleted(directory.inode)).await?;
-            for id in BTreeSet::from_iter(deleted.entries.iter().map(|entry| entry.snapshot.id)) {
-                if !access.may_see(directory.inode, id).await? {
-                    let hidden = deleted.entries.extract_if(.., |entry| entry.snapshot.id == id);
-                    deleted.total -= hidden.count() as u64;
-                }
-            }
-            deleted
+            access.deleted(&path, directory.inode).await?
         }
         _ => DeletedEntries::default(),
     };
@@ -72,41 +63,11 @@ pub(crate) async fn versions(caller: Caller, uri: Uri) -> Result<Json<VersionsVi
         exists: present.is_some(),
         versions: found
             .into_iter()
-            .map(|(version, found)| view(&version.snapshot, path_in(version, &path), found))
+            .map(|(version, found)| view(&version.snapshot, version.path(&path), found))
             .collect(),
         deleted: lost.entries.into_iter().map(deleted).collect(),
         deleted_total: lost.total,
     }))
-}
-
-impl Access {
-    /// Looks up `path` in every snapshot, newest first, using only the `.snapshots` directories that are at
-    /// least `depth` components deep.
-    pub(super) async fn versions(&self, path: &[Name], depth: usize) -> Result<Vec<Version>, ApiError> {
-        let mut versions = self.query(Query::versions(path.to_vec(), depth as u16)).await?;
-        if !self.caller.home.is_empty() {
-            for version in versions.iter_mut().filter(|version| version.found.is_some()) {
-                let directory = self
-                    .resolve(&path[..path.len().min(version.depth.into())])
-                    .await?;
-                if !self.may_see(directory.inode, version.snapshot.id).await? {
-                    version.found = None;
-                }
-            }
-        }
-        Ok(versions)
-    }
-}
-
-/// Returns the path by which `version` of `path` can be read.
-pub(super) fn path_in(version: &Version, path: &[Name]) -> Vec<Name> {
-    let (above, below) = path.split_at(path.len().min(version.depth.into()));
-    [
-        above,
-        &[Name::of_snapshots(), version.snapshot.name.clone()],
-        below,
-    ]
-    .concat()
 }
 
 /// Whether both are the same version of a file, from a user's point of view. Always false for directories,

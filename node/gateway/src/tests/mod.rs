@@ -26,9 +26,8 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tower::ServiceExt as _;
 
-use super::router;
 use crate::connections::ClientTimeouts;
-use crate::files::{BackupFacts, ClientHandle, RestState, filesystem_options};
+use crate::files::{BackupFacts, ClientHandle, Gateway, RestState, Rights, filesystem_options};
 use cluster::{State, TestCluster};
 
 /// A node's REST API and the cluster behind it.
@@ -66,6 +65,22 @@ impl Reply {
     }
 }
 
+/// Returns the routes, with the rights of an administrator for each request that has no others.
+fn authorized(gateway: &Gateway, admin: Router) -> Router {
+    gateway.rest(admin).layer(axum::middleware::map_request(
+        async |mut request: Request<Body>| {
+            request
+                .extensions_mut()
+                .get_or_insert_with(|| Rights::unchecked(&[]));
+            request
+        },
+    ))
+}
+
+fn router(state: RestState) -> Router {
+    authorized(&Gateway::new(&state), state.admin)
+}
+
 fn serving(
     client: watch::Receiver<ClientHandle>,
     timeouts: ClientTimeouts,
@@ -86,6 +101,7 @@ fn rest_state(
         status: Arc::new(|| json!({ "writable": true, "node": 1 })),
         purge_obstacle: Arc::new(|| None),
         backup_facts: Arc::new(|_| Some(BackupFacts::default())),
+        feature_level: Arc::new(|| quorumfs_proto::level::NEWEST),
         public_buckets: Arc::new(|| Box::pin(async { None })),
         request_timeout,
     }

@@ -33,7 +33,7 @@ async fn patient_gateway() -> (Rest, Gateway) {
         PATIENT,
         Duration::from_secs(10),
     ));
-    rest.router = gateway.rest(Router::new());
+    rest.router = super::authorized(&gateway, Router::new());
     (rest, gateway)
 }
 
@@ -174,8 +174,7 @@ impl Credentials for Anybody {
         Box::pin(async {
             Ok(Identity {
                 secret: None,
-                home: Vec::new(),
-                owner: None,
+                rights: Rights::unchecked(&[]),
                 permits: Box::new(|_, _| Ok(())),
             })
         })

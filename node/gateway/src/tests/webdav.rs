@@ -2,7 +2,7 @@
 //! must be rejected.
 
 use super::*;
-use crate::files::PermittedDirectory;
+use crate::files::Rights;
 
 impl Rest {
     async fn dav(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &'static str) -> Reply {
@@ -267,7 +267,7 @@ async fn normalization_stays_in_permitted_directory() {
     rest.make_files(&["cafe%CC%81/f"]).await;
     let permitted = Name::new("café".as_bytes().to_vec()).unwrap();
     let request = Request::get("/dav/caf%C3%A9/f")
-        .extension(PermittedDirectory(vec![permitted]))
+        .extension(Rights::unchecked(&[permitted]))
         .body(Body::empty())
         .unwrap();
     let reply = read(rest.send(request).await).await;

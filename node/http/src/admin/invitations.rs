@@ -17,6 +17,7 @@ use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::TokenId;
 use quorumfs_metadata::identities::{Credentials, Identities, InvitationRecord, Seat};
 use quorumfs_node_cluster::replication::Context;
+use quorumfs_node_gateway::files::Gateway;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_proto::Sha256;
@@ -114,6 +115,7 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<InvitationView>>
 async fn create(
     State(node): State<Arc<Node>>,
     Extension(urls): Extension<Urls>,
+    Extension(gateway): Extension<Gateway>,
     creator: Creator,
     body: RequestBody,
 ) -> Result<(StatusCode, Json<NewInvitation>), ApiError> {
@@ -154,7 +156,7 @@ async fn create(
         (None, Some(token)) => {
             let text = TokenText::random();
             let id = text.id;
-            let created = tokens::create_token(&node, urls, text, token).await?;
+            let created = tokens::create_token(&node, (&gateway, urls), text, token).await?;
             (id, None, created.warning)
         }
         _ => return Err(invalid(ONE_KIND)),

@@ -18,7 +18,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How long to keep retrying while there is no leader.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn retry_within(limit: Duration) -> Retry {
+pub(super) fn retry_within(limit: Duration) -> Retry {
     Retry::every(RETRY_INTERVAL).within(limit)
 }
 

@@ -1,12 +1,14 @@
 //! `/shares` creates share links, and `/shared` serves them to anybody.
 //!
-//! Invariant: a link is not stored, but names the token that issued it, so that an administrator can always
-//! end it. The exception is a link from a node that requires no credentials, which works only on such nodes.
+//! Invariant: a link has a record that `/tokens` lists and revokes, and it also ends with the token that
+//! issued it. A link from a node that requires no credentials has no such token, and works only on such
+//! nodes.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use super::leader::key_and_view;
+use super::leader::{call_leader, key_and_view};
+use super::provenance::Creator;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
@@ -15,15 +17,15 @@ use axum::{Extension, Json, Router};
 use quorumfs_api::access::{NewShare, ShareRequest};
 use quorumfs_api::errors;
 use quorumfs_api::time::rfc3339;
-use quorumfs_metadata::{Token, TokenId, TokenScope, View};
+use quorumfs_metadata::{Link, Token, TokenId, TokenScope, View};
+use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::connections::is_navigation;
-use quorumfs_node_gateway::files::PermittedDirectory;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body_or_none;
-use quorumfs_node_gateway::files::{Gateway, names_of};
+use quorumfs_node_gateway::files::{Gateway, Rights, names_of};
 use quorumfs_node_gateway::rest::share::{Share, invalid_link};
-use quorumfs_proto::Timestamp;
+use quorumfs_proto::{FsError, Timestamp};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -63,7 +65,7 @@ pub(super) fn routes() -> super::Routes {
         (status = 201, description = "The link", body = NewShare),
         (status = 400, description = "The path or the body is invalid"),
         errors::NoSuchPath,
-        (status = 409, description = "The path is neither a file nor a directory, or there are too many tokens"),
+        (status = 409, description = "The path is neither a file nor a directory, or there are too many links"),
         errors::NoLeader,
     )
 )]
@@ -72,8 +74,13 @@ async fn create(
     Extension(gateway): Extension<Gateway>,
     Extension(urls): Extension<Urls>,
     caller: Option<Extension<Caller>>,
-    home: Option<Extension<PermittedDirectory>>,
-    Parts { uri, headers, .. }: Parts,
+    creator: Creator,
+    Parts {
+        uri,
+        headers,
+        extensions,
+        ..
+    }: Parts,
     body: RequestBody,
 ) -> Result<(StatusCode, Json<NewShare>), ApiError> {
     let request: ShareRequest = json_body_or_none(body, r#"{"seconds": 3600}"#)?;
@@ -83,8 +90,10 @@ async fn create(
         return Err(ErrorCode::SecondsOutOfBounds.because(message));
     }
     let path = names_of(&uri)?;
-    let home = home.map(|Extension(home)| home.0).unwrap_or_default();
-    let kind = gateway.share_kind(&path, home).await?;
+    let rights = extensions.get::<Rights>().cloned();
+    let rights = rights.ok_or_else(|| ApiError::internal("the request was not authorized"))?;
+    let (kind, shared) = gateway.find_shared(&path, rights).await?;
+    tokens::require_actors(parts(&node)?).await?;
     let (key, view) = key_and_view(parts(&node)?).await?;
     let (id, digest, limit) = match caller {
         Some(Extension(caller)) => {
@@ -97,9 +106,27 @@ async fn create(
     let wanted = Timestamp::from(SystemTime::now()).plus(Duration::new(seconds, 999_999_999));
     let mut expires = wanted.min(limit.unwrap_or(wanted));
     expires.nanoseconds = 0;
+    let link_id = TokenText::random().id;
+    let link = Link {
+        path: path.clone(),
+        inode: shared.inode.filter(|_| !request.follow),
+        readers: shared.readers,
+        created: Timestamp::default(),
+        expires,
+        provenance: creator.0,
+    };
+    let stored = call_leader(&node, AdminRequest::SetLink(id, link_id, Some(link))).await?;
+    stored.map_err(|error| match error {
+        FsError::NoSpace => ErrorCode::TooManyTokens
+            .because("the token has the maximum number of share links")
+            .hint("wait until some expire, or revoke them with `quorumfs token revoke`"),
+        FsError::NotFound => ErrorCode::TokenRefused.because("the token was revoked"),
+        other => other.into(),
+    })?;
     let share = Share {
         kind,
         issuer: id.0,
+        id: Some(link_id.0),
         expires_s: expires.seconds,
         path,
     };
@@ -107,6 +134,7 @@ async fn create(
     let created = NewShare {
         url: format!("{}{path}", urls.for_links(&headers)),
         path,
+        id: format!("{:016x}", link_id.0),
         expires: rfc3339(expires),
         token_id: (id != NOBODY).then(|| format!("{:016x}", id.0)),
     };
@@ -152,7 +180,7 @@ async fn issuer_for(node: &Node, view: View, caller: Caller) -> Result<(TokenId,
         (status = 200, description = "The file or archive", body = Vec<u8>, content_type = "application/octet-stream"),
         (status = 206, description = "The requested range", body = Vec<u8>, content_type = "application/octet-stream"),
         (status = 304, description = "The file has not changed"),
-        (status = 403, description = "The link is invalid, or its token was revoked"),
+        (status = 403, description = "The link is invalid, or it or its token was revoked"),
         (status = 404, description = "The file or directory no longer exists"),
         (status = 410, description = "The link has expired"),
         (status = 412, description = "The file has a different version"),
@@ -168,8 +196,8 @@ pub(super) async fn download(
     let parsed = request.uri().path().strip_prefix(PREFIX).and_then(Share::parse);
     let served = async move {
         let (share, signature) = parsed.ok_or_else(invalid_link)?;
-        let home = authorizer.admit_link(&share, &signature).await?;
-        gateway.serve_share(share, home, request).await
+        let (rights, shared) = authorizer.admit_link(&share, &signature).await?;
+        gateway.serve_share(share, shared, rights, request).await
     };
     match served.await {
         // The recipient of a link should not have to read JSON.

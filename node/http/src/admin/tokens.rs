@@ -9,25 +9,26 @@ use axum::http::header::CACHE_CONTROL;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
-use quorumfs_api::access::{NewToken, S3Credentials, Scope, TokenRequest, TokenView};
+use quorumfs_api::access::{LINK_SCOPE, NewToken, S3Credentials, Scope, TokenRequest, TokenView};
 use quorumfs_api::errors;
 use quorumfs_api::identities::ContactKeyRequest;
 use quorumfs_metadata::{ClusterKey, Failure, MountToken, Token, TokenId, TokenScope, View};
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::scope::{self, Owner};
-use quorumfs_proto::{FsError, InodeNumber, Name, Sha256, Timestamp};
+use quorumfs_proto::{FsError, InodeNumber, Name, Sha256, Timestamp, level};
 use quorumfs_runtime::mount_string::MountString;
 use utoipa_axum::routes;
 
-use super::leader::{call_leader, confirmed_view, key_and_view};
+use super::leader::{call_leader, confirmed_view, key_and_view, retry_within};
 use super::provenance::{Creator, creators};
-use super::{RequestBody, Urls, blocking, existing_directory, parts, refusal};
+use super::{RequestBody, Urls, blocking, parts, refusal};
 use crate::authorization::derived::{NO_SECRET, s3_secret};
 use crate::authorization::{Authorizer, Caller, scope_name};
 use quorumfs_api::time::rfc3339;
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_core::token_text::{TokenText, parse_token_id};
+use quorumfs_node_gateway::files::Gateway;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{ListPrefix, display, joined};
@@ -57,6 +58,7 @@ pub(super) fn api_token_view(view: &View, id: TokenId, token: &Token) -> Result<
     Ok(TokenView {
         invited: is_invited(view, id),
         has_contact_key: view.contact_key(id)?.is_some(),
+        limited: view.is_token_limited(id)?,
         ..token_view(id, token, view.token_owner(id)?)
     })
 }
@@ -105,11 +107,12 @@ pub(super) fn routes() -> super::Routes {
         .routes(routes!(s3_keys_of_token))
         .routes(routes!(list, create))
         .routes(routes!(revoke))
+        .routes(routes!(grant))
         .routes(routes!(set_contact_key))
         .routes(routes!(unused_scopes))
 }
 
-/// Returns all tokens.
+/// Returns all tokens, followed by the share links that have not expired.
 #[utoipa::path(
     get,
     path = "/tokens",
@@ -124,10 +127,46 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<TokenView>>, Api
     // Commands find a token's ID in this list. Without a majority, an outdated one is better than none.
     let _ = context.catch_up().await;
     let view = context.view();
-    blocking(move || all_tokens(&view))
+    blocking(move || Ok([all_tokens(&view)?, links(&view)?].concat()))
         .await?
         .map(Json)
         .map_err(refusal)
+}
+
+fn links(view: &View) -> Result<Vec<TokenView>, Failure> {
+    let now = Timestamp::from(SystemTime::now());
+    let mut links = Vec::from_iter(view.links()?);
+    links.retain(|(_, link)| now < link.expires);
+    links.sort_by_key(|(_, link)| link.created);
+    Ok(Vec::from_iter(links.into_iter().map(|((_, id), link)| {
+        TokenView {
+            id: format!("{:016x}", id.0),
+            name: format!("/{}", display(&joined(&link.path))),
+            scope: LINK_SCOPE.into(),
+            directory: display(&joined(&link.path)),
+            created: rfc3339(link.created),
+            expires: Some(rfc3339(link.expires)),
+            ready: true,
+            created_by: creators(&link.provenance),
+            ..TokenView::default()
+        }
+    })))
+}
+
+/// Fails during a rolling upgrade, when the older nodes would grant a new credential more than it has.
+pub(super) async fn require_actors(parts: &Components) -> Result<(), ApiError> {
+    // The leader raises the level shortly after the last member of a new or upgraded cluster has started.
+    let retry = retry_within(APPLY_TIMEOUT);
+    while confirmed_view(parts).await?.feature_level() < level::ACTORS {
+        if !retry.again().await {
+            return Err(ErrorCode::UpgradeIncomplete
+                .because(
+                    "a node may still run a release that would not enforce the limits of this token or link",
+                )
+                .hint("start and upgrade all nodes first; `quorumfs status` shows their versions"));
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn all_tokens(view: &View) -> Result<Vec<TokenView>, Failure> {
@@ -205,13 +244,14 @@ async fn unused_scopes(State(node): State<Arc<Node>>) -> Result<Json<Vec<String>
     responses(
         (status = 201, description = "The token was created for the whole cluster", body = NewToken),
         (status = 404, description = "The directory of a mount token does not exist"),
-        (status = 409, description = "There are too many tokens"),
+        (status = 409, description = "There are too many tokens, the path is not a directory, or some nodes run an older release"),
         errors::NoLeader,
     )
 )]
 async fn create(
     State(node): State<Arc<Node>>,
     Extension(urls): Extension<Urls>,
+    Extension(gateway): Extension<Gateway>,
     creator: Creator,
     headers: HeaderMap,
     body: RequestBody,
@@ -220,9 +260,9 @@ async fn create(
     let text = TokenText::random();
     let id = text.id;
     // A browser does not send the fragment, so no proxy can log it.
-    let login_url = (!request.mount).then(|| format!("{}/browse/#token={text}", urls.for_links(&headers)));
-    let mut created = create_token(&node, urls, text, request).await?;
-    created.login_url = login_url;
+    let login_url = format!("{}/browse/#token={text}", urls.for_links(&headers));
+    let mut created = create_token(&node, (&gateway, urls), text, request).await?;
+    created.login_url = (!created.view.mount && !created.view.limited).then_some(login_url);
     creator.record(&node, id).await?;
     created.view.created_by = creators(&creator.0);
     Ok((StatusCode::CREATED, Json(created)))
@@ -231,7 +271,7 @@ async fn create(
 /// Validates `request`, and creates an API token or a mount token with the ID and secret in `text`.
 pub(super) async fn create_token(
     node: &Node,
-    urls: Urls,
+    (gateway, urls): (&Gateway, Urls),
     text: TokenText,
     request: TokenRequest,
 ) -> Result<NewToken, ApiError> {
@@ -271,19 +311,19 @@ pub(super) async fn create_token(
     if request.mount {
         return create_mount_token(node, text, token, owner).await;
     }
+    if token.scope < TokenScope::Admin {
+        require_actors(parts(node)?).await?;
+    }
+    let limited = token.scope < TokenScope::Admin
+        && request.directory.is_none_or(|path| path.is_empty())
+        && owner.is_none();
     let mut warning = None;
-    if !token.directory.is_empty() {
-        match existing_directory(parts(node)?, &token.directory).await {
-            Ok(_) => {}
-            Err(missing) if missing.status == StatusCode::NOT_FOUND => {
-                warning = Some(format!(
-                    "the directory /{} does not exist yet; note that paths begin at the root of the filesystem and \
-                     do not include a mount point",
-                    display(&joined(&token.directory))
-                ));
-            }
-            Err(other) => return Err(other),
-        }
+    if !token.directory.is_empty() && gateway.provide_directory(&token.directory, owner).await? {
+        warning = Some(format!(
+            "created the directory /{}, which is closed to other users; note that paths begin at the root of the \
+             filesystem and do not include a mount point",
+            display(&joined(&token.directory))
+        ));
     }
     let s3 = if request.s3 {
         let (key, _) = key_and_view(parts(node)?).await?;
@@ -292,10 +332,28 @@ pub(super) async fn create_token(
         None
     };
     match owner {
-        Some(owner) => set_with_owner(node, text.id, &token, owner).await?,
+        Some(owner) => {
+            add(
+                node,
+                text.id,
+                AdminRequest::SetTokenWithOwner(text.id, token.clone(), owner),
+            )
+            .await?
+        }
+        None if limited => {
+            add(
+                node,
+                text.id,
+                AdminRequest::SetLimitedToken(text.id, token.clone()),
+            )
+            .await?
+        }
         None => set(node, text.id, Some(&token)).await?,
     }
-    let view = token_view(text.id, &token, owner);
+    let view = TokenView {
+        limited,
+        ..token_view(text.id, &token, owner)
+    };
     Ok(NewToken {
         token: text.to_string(),
         login_url: None,
@@ -313,7 +371,7 @@ pub(super) fn directory(path: &str) -> Result<Vec<Name>, ApiError> {
     }
 }
 
-/// Revokes a token.
+/// Revokes a token or a share link.
 #[utoipa::path(
     delete,
     path = "/tokens/{id}",
@@ -355,8 +413,57 @@ pub(super) async fn revoke(
     } else if is_known(parts, id)? {
         set(&node, id, None).await?;
     } else {
-        return Err(unknown());
+        let view = parts.context.view();
+        let links = blocking(move || view.links()).await?.map_err(refusal)?;
+        let ((issuer, _), _) = links
+            .into_iter()
+            .find(|((_, link), _)| *link == id)
+            .ok_or_else(unknown)?;
+        call_leader(&node, AdminRequest::SetLink(issuer, id, None)).await??;
+        // The link is revoked even if this fails; this node then only serves it a few seconds longer.
+        let _ = parts.context.catch_up().await;
     }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Adds a top-level directory to those of a token that reaches only its own.
+///
+/// A missing directory is created, and closed to other users.
+#[utoipa::path(
+    put,
+    path = "/tokens/{id}/directories/{name}",
+    tag = "tokens",
+    params(
+        ("id" = String, Path, description = "The token ID, in hexadecimal"),
+        ("name" = String, Path, description = "The name of the directory"),
+    ),
+    responses(
+        (status = 204, description = "The token reaches the directory"),
+        (status = 400, description = "The name is invalid"),
+        (status = 404, description = "There is no such token, or it has a directory, an owner or the scope admin"),
+        (status = 409, description = "Something else than a directory has that name"),
+        errors::NoLeader,
+    )
+)]
+async fn grant(
+    State(node): State<Arc<Node>>,
+    Extension(gateway): Extension<Gateway>,
+    Path((id, name)): Path<(String, String)>,
+) -> Result<StatusCode, ApiError> {
+    let [name] = &directory(&name)?[..] else {
+        return Err(ErrorCode::InvalidPath
+            .because("only a directory at the top level can be granted")
+            .hint("for any other, create a token with --directory"));
+    };
+    let view = confirmed_view(parts(&node)?).await?;
+    let id = parse_token_id(&id).filter(|id| view.is_token_limited(*id).unwrap_or(false));
+    drop(view);
+    let id = id.ok_or_else(|| {
+        ErrorCode::NoSuchToken
+            .because("there is no token with this ID that reaches only its own directories")
+            .hint("`quorumfs token list` shows them; other tokens keep the directory with which they were created")
+    })?;
+    gateway.grant_directory(id.0, name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -397,25 +504,23 @@ fn is_known(parts: &Components, id: TokenId) -> Result<bool, ApiError> {
 /// change. Succeeds even if that wait times out.
 pub(super) async fn set(node: &Node, id: TokenId, token: Option<&Token>) -> Result<(), ApiError> {
     call_leader(node, AdminRequest::SetToken(id, token.cloned())).await??;
-    wait_until_applied(parts(node)?, id, token).await
+    wait_until_applied(parts(node)?, id, token.is_some()).await
 }
 
-/// Like [`set`], for a token that has an owner.
-async fn set_with_owner(node: &Node, id: TokenId, token: &Token, owner: Owner) -> Result<(), ApiError> {
+/// Like [`set`], for the `request` that creates a token with an owner or a limit.
+async fn add(node: &Node, id: TokenId, request: AdminRequest) -> Result<(), ApiError> {
     let parts = parts(node)?;
-    call_leader(node, AdminRequest::SetTokenWithOwner(id, token.clone(), owner))
-        .await?
-        .map_err(|error| match error {
-            FsError::NoSpace => ErrorCode::TooManyTokens
-                .because("the cluster has the maximum number of tokens")
-                .hint("revoke one first"),
-            other => other.into(),
-        })?;
-    wait_until_applied(parts, id, Some(token)).await
+    call_leader(node, request).await?.map_err(|error| match error {
+        FsError::NoSpace => ErrorCode::TooManyTokens
+            .because("the cluster has the maximum number of tokens")
+            .hint("revoke one first"),
+        other => other.into(),
+    })?;
+    wait_until_applied(parts, id, true).await
 }
 
-async fn wait_until_applied(parts: &Components, id: TokenId, token: Option<&Token>) -> Result<(), ApiError> {
-    let is_pending = || is_known(parts, id).is_ok_and(|known| known != token.is_some());
+async fn wait_until_applied(parts: &Components, id: TokenId, exists: bool) -> Result<(), ApiError> {
+    let is_pending = || is_known(parts, id).is_ok_and(|known| known != exists);
     parts
         .context
         .consensus

@@ -14,7 +14,7 @@ use quorumfs_api::files::{DirectoryQuota, DirectoryUsage, UsageReport};
 use quorumfs_api::snapshots::{RetainedInDirectory, SnapshotSpaceReport};
 use quorumfs_metadata::{CountedTrees, Failure, Usage, View};
 use quorumfs_node_gateway::openapi::with_empty_path;
-use quorumfs_node_gateway::snapshots::{no_snapshot, snapshot_named_in};
+use quorumfs_node_gateway::snapshots::{hidden_snapshot, no_snapshot, snapshot_named_in};
 use quorumfs_proto::{InodeNumber, Name};
 use tokio::sync::Mutex;
 use utoipa_axum::router::UtoipaMethodRouterExt as _;
@@ -23,8 +23,8 @@ use utoipa_axum::routes;
 use super::{blocking, current_view, existing_directory, parts, refusal};
 use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::error::ApiError;
-use quorumfs_node_gateway::files::names_of;
 use quorumfs_node_gateway::files::path::{display, joined};
+use quorumfs_node_gateway::files::{Gateway, Rights, names_of};
 
 /// How long the totals of large trees are cached.
 const CACHE_TTL: Duration = Duration::from_mins(1);
@@ -82,6 +82,8 @@ pub(super) fn routes() -> super::Routes {
 async fn usage(
     State(node): State<Arc<Node>>,
     Extension(cache): Extension<SharedCache>,
+    Extension(gateway): Extension<Gateway>,
+    Extension(rights): Extension<Rights>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Json<UsageReport>, ApiError> {
@@ -90,16 +92,28 @@ async fn usage(
         .typed_get::<CacheControl>()
         .and_then(|wanted| wanted.max_age());
     let age_max = wanted.unwrap_or(CACHE_TTL).min(CACHE_TTL);
+    let reader = rights.user();
+    gateway.require_listable(rights, &path).await?;
     // Lock first, so that waiting requests do not hold a metadata view open.
     let mut counted = cache.lock_owned().await;
     let (view, directory) = existing_directory(parts(&node)?, &path).await?;
     if counted.since.is_some_and(|since| since.elapsed() >= age_max) {
         *counted = UsageCache::default();
     }
-    blocking(move || counted.report(&view, directory, path.last()))
-        .await?
-        .map(Json)
-        .map_err(refusal)
+    // The cached totals include what a user may not list.
+    let own = reader.map(|reader| UsageCache {
+        trees: CountedTrees::for_reader(reader),
+        ..UsageCache::default()
+    });
+    blocking(move || {
+        { own }
+            .as_mut()
+            .unwrap_or(&mut counted)
+            .report(&view, directory, path.last())
+    })
+    .await?
+    .map(Json)
+    .map_err(refusal)
 }
 
 impl UsageCache {
@@ -152,21 +166,36 @@ fn keep_largest(all: &mut Vec<DirectoryUsage>) {
         errors::NoLeader,
     )
 )]
-async fn quotas(State(node): State<Arc<Node>>, uri: Uri) -> Result<Json<Vec<DirectoryQuota>>, ApiError> {
+async fn quotas(
+    State(node): State<Arc<Node>>,
+    Extension(gateway): Extension<Gateway>,
+    Extension(rights): Extension<Rights>,
+    uri: Uri,
+) -> Result<Json<Vec<DirectoryQuota>>, ApiError> {
     let path = names_of(&uri)?;
+    let depth = path.len();
+    if depth > 0 {
+        gateway.require_listable(rights.clone(), &path).await?;
+    }
     let (view, top) = existing_directory(parts(&node)?, &path).await?;
     let list = move || {
-        let found = view
-            .quotas_below(top, path)?
-            .into_iter()
-            .map(|(path, quota)| DirectoryQuota {
-                path: display(&joined(&path)),
-                has_quota: view.has_quota(quota.directory),
-                quota: quota.into(),
-            });
-        Ok(Json(found.collect()))
+        let found = view.quotas_below(top, path)?.into_iter();
+        Ok(Vec::from_iter(found.map(|(path, quota)| {
+            (path, view.has_quota(quota.directory), quota)
+        })))
     };
-    blocking(list).await?.map_err(refusal)
+    let mut visible = Vec::new();
+    for (path, has_quota, quota) in blocking(list).await?.map_err(refusal)? {
+        if !rights.is_restricted() || gateway.is_listable(rights.clone(), depth, &path).await? {
+            let (path, quota) = (display(&joined(&path)), quota.into());
+            visible.push(DirectoryQuota {
+                path,
+                has_quota,
+                quota,
+            });
+        }
+    }
+    Ok(Json(visible))
 }
 
 /// The maximum number of directories in a response.
@@ -191,17 +220,18 @@ pub(super) type ScanLock = Arc<Mutex<()>>;
 async fn snapshot_space(
     State(node): State<Arc<Node>>,
     Extension(scan_lock): Extension<ScanLock>,
+    Extension(rights): Extension<Rights>,
     uri: Uri,
 ) -> Result<Json<SnapshotSpaceReport>, ApiError> {
     let name = snapshot_named_in(&uri)?;
     // Lock first, so that waiting requests do not hold a metadata view open.
     let scanning = scan_lock.lock_owned().await;
     let view = current_view(parts(&node)?).await?;
-    let id = view
-        .snapshots()
-        .find(|snapshot| snapshot.name == name)
-        .ok_or_else(|| no_snapshot(&name))?
-        .id;
+    let id = match view.snapshots().find(|snapshot| snapshot.name == name) {
+        Some(snapshot) if Some(snapshot.time) < rights.horizon => return Err(hidden_snapshot(&name)),
+        Some(snapshot) => snapshot.id,
+        None => return Err(no_snapshot(&name)),
+    };
     let scan = blocking(move || {
         // The scan continues if the client disconnects, and so must the lock.
         let _scanning = scanning;

@@ -13,9 +13,10 @@ use std::time::{Duration, SystemTime};
 use axum::http::HeaderMap;
 use axum::http::header::COOKIE;
 use futures::future::BoxFuture;
-use quorumfs_metadata::{ClusterKey, Failure, Token, TokenId, TokenScope};
+use quorumfs_metadata::{ClusterKey, Failure, Link, Token, TokenId, TokenScope};
+use quorumfs_node_gateway::files::Rights;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
-use quorumfs_node_gateway::rest::share::{Share, Signature, invalid_link};
+use quorumfs_node_gateway::rest::share::{Share, Shared, Signature, invalid_link};
 use quorumfs_node_gateway::s3::syntax::error::{Code, S3Error};
 use quorumfs_node_gateway::s3::{Credentials, Identity, Intent, PublicBucket};
 use quorumfs_proto::{InodeNumber, Name, Sha256, Timestamp};
@@ -92,35 +93,41 @@ impl Authorizer {
         Ok(token.id)
     }
 
-    /// Checks a share link, and returns the directory to which its issuer is restricted.
+    /// Checks a share link. Returns the rights of its issuer, and what it shares.
     pub(crate) async fn admit_link(
         &self,
         share: &Share,
         signature: &Signature,
-    ) -> Result<Vec<Name>, ApiError> {
+    ) -> Result<(Rights, Shared), ApiError> {
         let issuer = TokenId(share.issuer);
         let (key, token) = self.key_and_token(issuer).await?;
-        let (digest, permission) = match token {
-            Some(token) => (token.secret, Permission::of_token(&token)),
-            None if issuer == NOBODY && self.is_open() => {
-                (NO_SECRET, Some(Permission::everywhere(TokenScope::Read)))
-            }
+        let (digest, rights) = match token {
+            Some(token) => (token.secret, self.rights_of(issuer, &token)?),
+            None if issuer == NOBODY && self.is_open() => (NO_SECRET, Some(Rights::unchecked(&[]))),
             None => return Err(invalid_link()),
         };
         if !bool::from(share_signature(&key, share, &digest).ct_eq(signature)) {
             return Err(invalid_link());
         }
         let now = Timestamp::from(SystemTime::now());
-        let permission = match permission {
-            Some(permission) if now.seconds < share.expires_s => permission,
-            _ => {
-                return Err(ErrorCode::LinkExpired
-                    .because("this link has expired")
-                    .hint("ask its sender for a new one"));
-            }
+        let Some(rights) = rights.filter(|_| now.seconds < share.expires_s) else {
+            return Err(ErrorCode::LinkExpired
+                .because("this link has expired")
+                .hint("ask its sender for a new one"));
         };
-        permission.require(&Requirement::Files(TokenScope::Read, share.path.clone()))?;
-        Ok(permission.directory)
+        let read = Requirement::Files(TokenScope::Read, share.path.clone());
+        Permission::new(TokenScope::Read, &rights).require(&read)?;
+        let Some(id) = share.id.map(TokenId) else {
+            return Ok((rights, Shared::default()));
+        };
+        // Another node may have just created the link.
+        for lag_max in [REVOCATION_DELAY_MAX, Duration::ZERO] {
+            self.freshness.require(&self.node, lag_max).await?;
+            if let Some(Link { inode, readers, .. }) = self.view()?.link(issuer, id).map_err(unreadable)? {
+                return Ok((rights, Shared { inode, readers }));
+            }
+        }
+        Err(invalid_link())
     }
 
     async fn s3_identity(&self, access_key: Option<&str>) -> Result<Identity, S3Error> {
@@ -134,20 +141,21 @@ impl Authorizer {
         // buckets mean.
         let Some(id) = access_key.and_then(parse_token_id) else {
             return match access_key {
-                _ if self.is_open() => Ok(identity(None, Permission::everywhere(TokenScope::Write))),
+                _ if self.is_open() => Ok(identity(None, TokenScope::Write, Rights::unchecked(&[]))),
                 Some(_) => Err(unknown()),
                 None => Err(Code::AccessDenied.because(format!("the request is not signed; {REMEDY}"))),
             };
         };
         let (key, token) = self.key_and_token(id).await?;
         let token = token.ok_or_else(unknown)?;
-        let permission = Permission::of_token(&token).ok_or_else(|| {
+        let rights = self.rights_of(id, &token)?.ok_or_else(|| {
             Code::ExpiredToken.because(format!("the token of this access key has expired; {REMEDY}"))
         })?;
-        Ok(Identity {
-            owner: self.view()?.token_owner(id).map_err(unreadable)?,
-            ..identity(Some(s3_secret(&key, id, &token.secret)), permission)
-        })
+        Ok(identity(
+            Some(s3_secret(&key, id, &token.secret)),
+            token.scope,
+            rights,
+        ))
     }
 }
 
@@ -212,11 +220,11 @@ impl Credentials for Authorizer {
     }
 }
 
-fn identity(secret: Option<String>, permission: Permission) -> Identity {
+fn identity(secret: Option<String>, scope: TokenScope, rights: Rights) -> Identity {
+    let permission = Permission::new(scope, &rights);
     Identity {
         secret,
-        home: permission.directory.clone(),
-        owner: None,
+        rights,
         permits: Box::new(move |intent: Intent, path: &[Name]| {
             let scope = match intent {
                 Intent::Read => TokenScope::Read,
@@ -242,20 +250,5 @@ mod tests {
         );
         let (share, signature) = Share::parse("AAAAAAAAAAADAAAAAAAAAATopFFMiruyvfLwfgwFMglQ/a/b").unwrap();
         assert_eq!(share_signature(&key, &share, &digest), signature);
-    }
-
-    #[test]
-    fn an_expired_token_permits_nothing() {
-        let now = Timestamp::from(SystemTime::now());
-        let until = |expires| Token {
-            secret: NO_SECRET,
-            name: String::new(),
-            scope: TokenScope::Read,
-            directory: Vec::new(),
-            created: now,
-            expires,
-        };
-        assert!(Permission::of_token(&until(None)).is_some());
-        assert!(Permission::of_token(&until(Some(now))).is_none());
     }
 }

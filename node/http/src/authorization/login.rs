@@ -80,10 +80,10 @@ pub(crate) async fn permission(
 ) -> Result<Json<Permitted>, ApiError> {
     let token = request_token(&headers)?.ok_or_else(|| refused("the request contains no token"))?;
     authorizer.catch_up_for(&headers).await?;
-    let permission = authorizer.permission(&token)?;
+    let (scope, rights) = authorizer.permission(&token)?;
     Ok(Json(Permitted {
-        scope: scope_name(permission.scope),
-        directory: display(&joined(&permission.directory)),
+        scope: scope_name(scope),
+        directory: display(&joined(&rights.home)),
     }))
 }
 

@@ -3,7 +3,8 @@
 //! A client authenticates with a TLS certificate or a token. The token is sent as
 //! `Authorization: Bearer TOKEN`, as the password of `Authorization: Basic`, or in the cookie that
 //! `POST /login` sets. [`requirement_of`] determines the permission that a request needs, and the request is
-//! allowed if either credential grants it.
+//! allowed if either credential grants it. The gateway then checks each file against the request's
+//! [`Rights`].
 //!
 //! Token digests are stored in the replicated metadata, so a node accepts the tokens that it knows even
 //! without a quorum. It catches up with the leader before it rejects one as unknown.
@@ -35,6 +36,7 @@ use quorumfs_metadata::backups::JobSettings;
 use quorumfs_metadata::machines::Held;
 use quorumfs_metadata::{Token, TokenId, TokenScope, View};
 use quorumfs_node_core::sightings::key_of;
+use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{Machine, Name, Timestamp, machine};
 use quorumfs_runtime::this_machine;
 use quorumfs_runtime::tls::{ClientCertificate, REVOKED};
@@ -51,7 +53,7 @@ use quorumfs_node_core::token_text::TokenText;
 use quorumfs_node_gateway::dav::is_same_name;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::path::{display, joined};
-use quorumfs_node_gateway::files::{MountCertificate, PermittedDirectory, TokenOwner, Unprivileged};
+use quorumfs_node_gateway::files::{Actor, MountCertificate, Rights, Unprivileged};
 
 /// The name of the cookie that stores a browser's token.
 const COOKIE_NAME: &str = "quorumfs_token";
@@ -62,6 +64,8 @@ struct Permission {
     scope: TokenScope,
     /// The directory to which the client is restricted; empty if it is unrestricted.
     directory: Vec<Name>,
+    /// Whether some files in that directory may be out of reach.
+    is_restricted: bool,
 }
 
 /// The credential that permitted a request, as a request extension. It is absent if the request needed none.
@@ -76,16 +80,12 @@ pub(crate) enum Caller {
 }
 
 impl Permission {
-    /// Returns the access that `token` grants now, or `None` if it has expired.
-    fn of_token(token: &Token) -> Option<Permission> {
-        let now = Timestamp::from(SystemTime::now());
-        token
-            .expires
-            .is_none_or(|expires| now < expires)
-            .then(|| Permission {
-                scope: token.scope,
-                directory: token.directory.clone(),
-            })
+    fn new(scope: TokenScope, rights: &Rights) -> Permission {
+        Permission {
+            scope,
+            directory: rights.home.to_vec(),
+            is_restricted: rights.is_restricted(),
+        }
     }
 
     /// Fails with 403 unless this permission covers `requirement`.
@@ -96,7 +96,7 @@ impl Permission {
         let (needed, place) = match requirement {
             Requirement::Nothing => (TokenScope::Read, ""),
             Requirement::Files(scope, _) | Requirement::FilesInAnyForm(scope, _) => (*scope, ""),
-            Requirement::Cluster(scope) => (*scope, " for the whole cluster"),
+            Requirement::Cluster(scope) | Requirement::AllFiles(scope) => (*scope, " for the whole cluster"),
         };
         if self.scope < needed {
             let needed = scope_name(needed);
@@ -105,6 +105,11 @@ impl Permission {
             return Err(ErrorCode::NotPermitted
                 .because(message)
                 .hint("use a token with that scope"));
+        }
+        if self.directory.is_empty() {
+            return Err(ErrorCode::NotPermitted
+                .because("the request requires access to all files")
+                .hint("use a token that was created with `--directory /`, and without an owner"));
         }
         let directory = display(&joined(&self.directory));
         let message = format!("the request reaches outside the token's directory /{directory}/");
@@ -116,8 +121,7 @@ impl Permission {
     }
 
     fn everywhere(scope: TokenScope) -> Permission {
-        let directory = Vec::new();
-        Permission { scope, directory }
+        Permission::new(scope, &Rights::unchecked(&[]))
     }
 
     fn covers(&self, requirement: &Requirement) -> bool {
@@ -131,6 +135,7 @@ impl Permission {
                     && names.all(|(name, own)| is_same_name(name, own))
             }
             Requirement::Cluster(scope) => self.scope >= *scope && self.directory.is_empty(),
+            Requirement::AllFiles(scope) => self.covers(&Requirement::Cluster(*scope)) && !self.is_restricted,
         }
     }
 }
@@ -226,10 +231,10 @@ impl Authorizer {
     /// Returns the permissions of `token`. Fails with 401 if it is unknown or expired, and with 503 if this
     /// node is still starting or cannot read its metadata. The local admin token works in both of those
     /// states.
-    fn permission(&self, token: &TokenText) -> Result<Permission, ApiError> {
+    fn permission(&self, token: &TokenText) -> Result<(TokenScope, Rights), ApiError> {
         if token.id == OwnToken::ID {
             return if self.own.as_ref().is_some_and(|own| own.is(token)) {
-                Ok(Permission::everywhere(TokenScope::Admin))
+                Ok((TokenScope::Admin, Rights::unchecked(&[])))
             } else {
                 Err(refused("this is not the admin token of this node")
                     .hint("each node has its own, in the file admin-token in its data directory"))
@@ -241,12 +246,38 @@ impl Authorizer {
                 "the token is unknown: it was revoked, or belongs to another cluster",
             ));
         };
-        Permission::of_token(&known)
-            .ok_or_else(|| refused(format!("the token \"{}\" has expired", known.name)))
+        let rights = self.rights_of(token.id, &known)?;
+        let expired = || refused(format!("the token \"{}\" has expired", known.name));
+        Ok((known.scope, rights.ok_or_else(expired)?))
+    }
+
+    /// Returns the rights that `token` gives to requests, S3 keys and links alike, or `None` if it has
+    /// expired.
+    fn rights_of(&self, id: TokenId, token: &Token) -> Result<Option<Rights>, ApiError> {
+        if token
+            .expires
+            .is_some_and(|expires| expires <= Timestamp::from(SystemTime::now()))
+        {
+            return Ok(None);
+        }
+        let view = self.view()?;
+        let mut rights = Rights::unchecked(&token.directory);
+        rights.owner = view.token_owner(id).map_err(unreadable)?;
+        // The token of share links stands for administrators and certificates.
+        if token.scope < TokenScope::Admin && token.secret != derived::NO_SECRET {
+            rights.horizon = Some(token.created);
+            rights.limited_to = view.is_token_limited(id).map_err(unreadable)?.then_some(id.0);
+            // Root passes every check on a mount too.
+            if let Some(user) = rights.owner.filter(|owner| owner.uid != 0) {
+                rights.actor = Actor::User(user);
+            }
+        }
+        // The rows above end with the token, so without it they would grant too much.
+        Ok(view.token(id).map_err(unreadable)?.map(|_| rights))
     }
 
     /// Returns the owner that the request's token names, if it has a valid one.
-    fn owner(&self, headers: &HeaderMap) -> Result<Option<TokenOwner>, ApiError> {
+    fn owner(&self, headers: &HeaderMap) -> Result<Option<Owner>, ApiError> {
         let (Ok(Some(token)), Ok(view)) = (request_token(headers), self.view()) else {
             return Ok(None);
         };
@@ -256,7 +287,7 @@ impl Authorizer {
         }
         let owner = view.token_owner(token.id).map_err(unreadable)?;
         Ok(match owner {
-            Some(owner) if self.permission(&token).is_ok() => Some(TokenOwner(owner)),
+            Some(owner) if self.permission(&token).is_ok() => Some(owner),
             _ => None,
         })
     }
@@ -370,9 +401,7 @@ async fn check(
             return Err(ErrorCode::NotPermitted.because(message).hint("use another token"));
         }
         request.extensions_mut().insert(Unprivileged);
-        if !job.directory.is_empty() {
-            request.extensions_mut().insert(PermittedDirectory(job.directory));
-        }
+        request.extensions_mut().insert(Rights::unchecked(&job.directory));
         return Ok(next.run(request).await);
     }
     if authorizer.is_open() {
@@ -416,23 +445,19 @@ async fn check(
             .header(WWW_AUTHENTICATE, HeaderValue::from_static(way))
             .hint(TOKEN_HINT));
     };
-    let permission = authorizer.permission(&token)?;
-    permission.require(&required(&request)?)?;
+    let (scope, rights) = authorizer.permission(&token)?;
+    Permission::new(scope, &rights).require(&required(&request)?)?;
     authorizer.require_unfenced(&request, token.id)?;
     request.extensions_mut().insert(if token.id == OwnToken::ID {
         Caller::OwnToken
     } else {
         Caller::Token(token.id)
     });
-    if permission.scope < TokenScope::Admin {
+    if scope < TokenScope::Admin {
         request.extensions_mut().insert(Unprivileged);
     }
-    if !permission.directory.is_empty() {
-        request
-            .extensions_mut()
-            .insert(PermittedDirectory(permission.directory));
-    }
-    run_as_owner(&authorizer, request, next).await
+    request.extensions_mut().insert(rights);
+    Ok(next.run(request).await)
 }
 
 /// Returns the role in the connection's certificate, if it has one that is still accepted.
@@ -452,21 +477,25 @@ fn depends_on_token(authorizer: &Authorizer, request: &Request) -> bool {
     };
     match requirement_of(request.method(), request.uri(), request.headers()) {
         _ if matches!(endpoint_of(request.uri()), "backups" | "snapshots") => true,
-        Ok(required @ Requirement::Cluster(_)) => !without_token.covers(&required),
+        Ok(required @ (Requirement::Cluster(_) | Requirement::AllFiles(_))) => {
+            !without_token.covers(&required)
+        }
         _ => true,
     }
 }
 
-/// Runs a request that has been permitted. The owner of its token applies even if the request did not need
-/// that token.
+/// Runs a request that needs no token, and may reach all files. The owner of a token that it has applies
+/// nevertheless.
 async fn run_as_owner(
     authorizer: &Authorizer,
     mut request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    if let Some(owner) = authorizer.owner(request.headers())? {
-        request.extensions_mut().insert(owner);
-    }
+    let owner = authorizer.owner(request.headers())?;
+    request.extensions_mut().insert(Rights {
+        owner,
+        ..Rights::unchecked(&[])
+    });
     Ok(next.run(request).await)
 }
 

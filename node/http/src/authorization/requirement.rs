@@ -22,6 +22,8 @@ pub(super) enum Requirement {
     FilesInAnyForm(TokenScope, Vec<Name>),
     /// A scope for the whole cluster.
     Cluster(TokenScope),
+    /// Like `Cluster`, for a request that reveals names or data without checking their permissions.
+    AllFiles(TokenScope),
 }
 
 /// Whether an endpoint, identified by its first path segment, needs no token: it exposes no stored data, or
@@ -85,7 +87,15 @@ pub(super) fn requirement_of(
             TokenScope::Read,
             listed_directory(uri.query().unwrap_or_default())?,
         ),
-        "snapshots" if reads_backup(method, uri) => Requirement::Cluster(TokenScope::Read),
+        "snapshots" if reads_backup(method, uri) && uri.path().matches('/').count() > 2 => {
+            Requirement::AllFiles(TokenScope::Read)
+        }
+        "snapshots" if is_read && uri.path().matches('/').count() <= 2 => {
+            Requirement::Cluster(TokenScope::Read)
+        }
+        "snapshots" | "snapshot-exclusions" | "snapshot-purge" | "scopes" => {
+            Requirement::AllFiles(scope(TokenScope::Admin))
+        }
         "tokens" | "invitations" | "certificates" | "thefts" | "machines" | "webhook" => {
             Requirement::Cluster(TokenScope::Admin)
         }

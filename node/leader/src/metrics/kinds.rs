@@ -175,7 +175,10 @@ impl OperationKind {
         match query {
             Query::Lookup { .. } | Query::Resolve { .. } | Query::Object { .. } => OperationKind::Lookup,
             Query::Attributes { .. } | Query::Identify { .. } => OperationKind::GetAttributes,
-            Query::ReadDirectory { .. } | Query::ListKeys(_) | Query::Prefetch(_) => OperationKind::List,
+            Query::ReadDirectory { .. }
+            | Query::ListKeys(_)
+            | Query::ListKeysFor(..)
+            | Query::Prefetch(_) => OperationKind::List,
             Query::ReadLink { .. } => OperationKind::ReadLink,
             Query::GetXattr { .. } => OperationKind::GetXattr,
             Query::ListXattrs { .. } => OperationKind::ListXattrs,

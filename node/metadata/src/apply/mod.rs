@@ -159,6 +159,8 @@ impl RowWriter {
             LogBody::FinishPurge { index, chunks } => self.finish_purge(*index, chunks)?,
             LogBody::NoteSilences { silences } => self.note_silences(silences),
             LogBody::SetToken { id, token } => self.set_token(*id, token.as_ref())?,
+            LogBody::SetLimitedToken { id, token } => self.set_limited_token(*id, token)?,
+            LogBody::SetLink { issuer, id, link } => self.set_link((*issuer, *id), link.as_ref())?,
             LogBody::SetTokenWithOwner { id, token, owner } => {
                 self.set_token_with_owner(*id, token, *owner)?
             }

@@ -5,6 +5,8 @@
 
 use std::collections::HashMap;
 
+use quorumfs_proto::permissions::LIST;
+use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
 
 use crate::fault::Failure;
@@ -36,7 +38,21 @@ impl Usage {
 
 /// Cached totals of large subtrees, reused by queries for their ancestors and descendants.
 #[derive(Debug, Default)]
-pub struct CountedTrees(HashMap<InodeNumber, Usage>);
+pub struct CountedTrees {
+    totals: HashMap<InodeNumber, Usage>,
+    /// The directories that this user may not list count as empty.
+    reader: Option<Owner>,
+}
+
+impl CountedTrees {
+    /// Returns an empty cache for what `reader` may see.
+    pub fn for_reader(reader: Owner) -> CountedTrees {
+        CountedTrees {
+            totals: HashMap::new(),
+            reader: Some(reader),
+        }
+    }
+}
 
 /// A directory whose own entries have been counted, with the subdirectories that remain to be visited.
 struct Visit {
@@ -75,7 +91,7 @@ impl View {
                 continue;
             }
             if visit.usage.files + visit.usage.directories >= REMEMBERED_ENTRIES_MIN {
-                counted.0.insert(visit.directory, visit.usage);
+                counted.totals.insert(visit.directory, visit.usage);
             }
             let Some(mut parent) = above.pop() else {
                 return Ok(visit.usage);
@@ -87,8 +103,13 @@ impl View {
 
     fn visit(&self, directory: InodeNumber, counted: &CountedTrees) -> Result<Visit, Failure> {
         let mut left = Vec::new();
-        let usage = match counted.0.get(&directory) {
+        let usage = match counted.totals.get(&directory) {
             Some(known) => *known,
+            None if let Some(reader) = counted.reader
+                && !self.permits(reader, &self.attributes(directory)?, LIST)? =>
+            {
+                Usage::default()
+            }
             None => self.own_usage(directory, |_, inode| {
                 left.push(inode);
                 Ok(())

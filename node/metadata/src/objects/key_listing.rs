@@ -10,10 +10,11 @@
 //!   directory that cannot get an index, as in a snapshot: all its names are read, with bounded memory.
 
 use quorumfs_proto::key_listing::{
-    KEY_BYTES_MAX, KEYS_REPLY_MAX, KeyEntry, KeyPage, KeyQuery, PageEnd, UPLOADS_DIRECTORY, after_key,
-    after_prefix,
+    KEY_BYTES_MAX, KEYS_REPLY_MAX, KeyEntry, KeyPage, KeyQuery, KeyReader, PageEnd, UPLOADS_DIRECTORY,
+    after_key, after_prefix,
 };
 use quorumfs_proto::object::{Object, ObjectSummary};
+use quorumfs_proto::permissions::{LIST, READ, SEARCH};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 
 use crate::fault::Failure;
@@ -43,6 +44,7 @@ struct Level {
 struct Walk<'a> {
     view: &'a View,
     query: &'a KeyQuery,
+    reader: Option<KeyReader>,
     /// The directories around the position, outermost first.
     levels: Vec<Level>,
     page: KeyPage,
@@ -51,7 +53,7 @@ struct Walk<'a> {
 
 impl View {
     /// Executes [`quorumfs_proto::Query::ListKeys`].
-    pub(crate) fn list_keys(&self, query: &KeyQuery) -> Result<KeyPage, Failure> {
+    pub(crate) fn list_keys(&self, query: &KeyQuery, reader: Option<KeyReader>) -> Result<KeyPage, Failure> {
         if !query.base.is_empty() && !query.base.ends_with('/') {
             return Err(FsError::InvalidArgument.into());
         }
@@ -59,6 +61,7 @@ impl View {
         let mut walk = Walk {
             view: self,
             query,
+            reader,
             levels: Vec::new(),
             page: KeyPage {
                 entries: Vec::new(),
@@ -88,7 +91,12 @@ impl Walk<'_> {
         let query = self.query;
         let mut top = query.from;
         self.view.directory(top)?;
-        for name in &query.path {
+        for (depth, name) in query.path.iter().enumerate() {
+            if self.reader.is_some_and(|reader| depth >= reader.granted_depth)
+                && !self.permits(&self.view.attributes(top)?, SEARCH)?
+            {
+                return Err(FsError::AccessDenied.into());
+            }
             self.page.directories.push(top);
             match self.view.subdirectory(top, name.as_bytes())? {
                 Some(found) => top = found,
@@ -165,8 +173,8 @@ impl Walk<'_> {
                 Some(common) => self.add(common, None),
                 None => {
                     let summary = match entry.summary {
-                        Some(summary) => summary,
-                        None => self.object(entry.inode)?.summary(),
+                        Some(summary) if self.reader.is_none() => summary,
+                        _ => self.summary(entry.inode)?,
                     };
                     self.add(key, Some(summary));
                 }
@@ -180,11 +188,17 @@ impl Walk<'_> {
     fn visit_directory(&mut self, key: String, inode: InodeNumber) -> Result<(), Failure> {
         let object = self.object(inode)?;
         let directory = object.attributes.clone();
+        let below = self.query.prefix.strip_prefix(&key);
+        let is_only_passed = below.is_some_and(|below| below.contains('/'));
+        let is_open = self.permits(&directory, if is_only_passed { SEARCH } else { LIST })?;
+        if !is_open && below.is_some() {
+            return Err(FsError::AccessDenied.into());
+        }
         if !key.is_empty() && self.page.position == key.as_bytes() {
             let is_marker = object.record.is_some();
             if let Some(common) = self.query.common_prefix(&key) {
                 let is_folder = !object.is_implicit && self.query.delimiter == "/";
-                if is_marker || is_folder || self.leads_to_file(&key, inode)? {
+                if is_marker || is_folder || !is_open || self.leads_to_file(&key, inode)? {
                     self.add(common, None);
                     return Ok(());
                 }
@@ -194,6 +208,10 @@ impl Walk<'_> {
             self.advance(after_key(key.as_bytes()));
         }
         self.page.directories.push(inode);
+        if !is_open {
+            self.advance(after_prefix(key.as_bytes()));
+            return Ok(());
+        }
         self.levels.push(Level {
             directory,
             key,
@@ -220,6 +238,20 @@ impl Walk<'_> {
                 kind => return Ok(kind == FileKind::File),
             }
         }
+    }
+
+    fn permits(&self, inode: &Attributes, wanted: u16) -> Result<bool, Failure> {
+        let ask = |reader: KeyReader| self.view.permits(reader.user, inode, wanted);
+        self.reader.map_or(Ok(true), ask)
+    }
+
+    /// Describes a file. A recorded ETag is a digest of the data, so only its readers get that.
+    fn summary(&mut self, inode: InodeNumber) -> Result<ObjectSummary, Failure> {
+        let mut object = self.object(inode)?;
+        if !self.permits(&object.attributes, READ)? {
+            object.record = None;
+        }
+        Ok(object.summary())
     }
 
     fn object(&mut self, inode: InodeNumber) -> Result<Object, Failure> {

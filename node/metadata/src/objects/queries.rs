@@ -10,9 +10,12 @@
 //! marker of a directory whose permissions have changed since S3 created it. `parts` is absent if there are
 //! no parts. A write does not remove these rows, so it costs the same as for any other file.
 
+use bytes::Bytes;
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::object::{Object, ObjectDetail, ObjectLookup, ObjectRecord, Part};
-use quorumfs_proto::{AclKind, Attributes, FileKind, FsError, InodeNumber, Name, codec, level, upload_modes};
+use quorumfs_proto::{
+    Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, Name, codec, level, upload_modes,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -100,7 +103,22 @@ impl View {
         let (own, [parent_access, parent_default]) = (acls(directory)?, acls(&parent)?);
         let has_other_xattrs = directory.xattr_count as usize > own.iter().flatten().count();
         let [access, default] = own;
-        let is_like_parent = (&access, directory.mode) == (&parent_access, parent.mode);
+        let has_closed_buckets = self.summary.feature_level >= level::ACTORS;
+        // The mode of a public bucket keeps no visitor out, so the same mode below it does.
+        let is_parent_public = self
+            .summary
+            .objects
+            .public_buckets
+            .contains_key(&parent.inode.in_present());
+        let is_like_parent = (&access, directory.mode) == (&parent_access, parent.mode)
+            && !(has_closed_buckets && is_parent_public && directory.mode & 0o005 != 0o005);
+        let closed = |acl: &Option<Bytes>| Some(Acl::decode(acl.as_ref()?).ok()??.closed().encode());
+        // A bucket is closed to other users, and the directories in it are not. A recursive change keeps
+        // that.
+        let is_like_closed_parent = has_closed_buckets
+            && !is_parent_public
+            && directory.mode & !0o007 == parent.mode
+            && (&closed(&access), &closed(&default)) == (&parent_access, &parent_default);
         let umask = if self.summary.feature_level >= level::TEAMS {
             upload_modes::umask_in(parent.mode, parent_access.as_deref(), parent_default.as_deref())
         } else {
@@ -110,8 +128,8 @@ impl View {
             && directory.mode & !0o777 == parent.mode & SET_GROUP_ID
             && (access.is_some() || directory.mode & 0o777 == 0o777 & !umask);
         Ok(has_other_xattrs
-            || (directory.uid, directory.gid, default) != (parent.uid, parent.gid, parent_default)
-            || !(is_like_parent || is_like_new))
+            || (directory.uid, directory.gid) != (parent.uid, parent.gid)
+            || !(is_like_closed_parent || (default == parent_default && (is_like_parent || is_like_new))))
     }
 
     /// Returns the directories that were made public, each with the path at which it is served if it is still

@@ -113,7 +113,7 @@ fn list(node: &mut Node, mut query: KeyQuery) -> Listed {
     for _ in 0..10_000 {
         let view = node.view();
         let before = visited::rows();
-        let page = view.list_keys(&query).unwrap();
+        let page = view.list_keys(&query, None).unwrap();
         assert!(query.may_scan || query.from.is_past() || visited::rows() - before < 3 * ROWS_MAX as u64);
         assert!(page.entries.len() <= query.entries_max);
         for entry in page.entries {
@@ -296,7 +296,7 @@ fn page_cost_is_independent_of_directory_size() {
             ..everything()
         };
         let before = visited::rows();
-        assert_eq!(node.view().list_keys(&query).unwrap().entries.len(), 12);
+        assert_eq!(node.view().list_keys(&query, None).unwrap().entries.len(), 12);
         visited::rows() - before
     });
     assert_eq!((small, large), (12, 12));

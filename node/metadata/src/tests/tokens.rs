@@ -109,3 +109,43 @@ fn owner_needs_its_level_and_ends_with_its_token() {
         assert_eq!(node.view().token_owner(id).unwrap(), None);
     }
 }
+
+#[test]
+fn links_have_a_limit_per_token_and_end_with_it() {
+    let mut node = Node::at_newest_level(1);
+    let share = |node: &mut Node, issuer, id, expires_s| {
+        let link = Some(Link {
+            path: Vec::new(),
+            inode: None,
+            readers: Vec::new(),
+            created: Timestamp::default(),
+            expires: Timestamp::from_seconds(expires_s),
+            provenance: Default::default(),
+        });
+        let (issuer, id) = (TokenId(issuer), TokenId(id));
+        node.apply(LogBody::SetLink { issuer, id, link }).result
+    };
+    let ids = |node: &Node| Vec::from_iter(node.view().links().unwrap().into_keys().map(|(_, id)| id.0));
+    let refusal = |error| ApplyResult::Outcome(Err(error));
+    assert_eq!(share(&mut node, 1, 10, i64::MAX), refusal(FsError::NotFound));
+    for issuer in [1, 2] {
+        set(&mut node, issuer, Some(token("issuer")));
+    }
+    for (issuer, id, expires_s) in [
+        (1, 10, 0),
+        (1, 11, i64::MAX),
+        (1, 12, i64::MAX),
+        (1, 13, i64::MAX),
+        (2, 20, i64::MAX),
+    ] {
+        assert_eq!(share(&mut node, issuer, id, expires_s), ApplyResult::Done);
+    }
+    assert_eq!(share(&mut node, 1, 14, i64::MAX), refusal(FsError::NoSpace));
+    assert_eq!(ids(&node), [11, 12, 13, 20]);
+    assert_eq!(
+        set(&mut node, 3, Some(token("not crowded out"))),
+        ApplyResult::Done
+    );
+    set(&mut node, 1, None);
+    assert_eq!(ids(&node), [20]);
+}

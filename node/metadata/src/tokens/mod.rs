@@ -1,7 +1,8 @@
-//! API tokens and mount tokens. This crate stores them, and the API layer checks their secrets.
+//! API tokens, mount tokens and share links. This crate stores them, and the API layer checks their secrets.
 
 pub(crate) mod apply;
 pub(crate) mod directories;
+pub(crate) mod links;
 pub(crate) mod scope_index;
 pub(crate) mod scopes;
 pub(crate) mod tables;

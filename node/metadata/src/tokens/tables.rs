@@ -7,8 +7,10 @@ use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{InodeNumber, SessionId, Sha256};
 use serde::{Deserialize, Serialize};
 
+use super::links::Link;
 use super::{ClusterKey, MountToken, TokenId};
-use crate::tables::{NumberBlock, ScopeRecord, rows, rows_of_meta};
+use crate::store::overlay::KeyRange;
+use crate::tables::{Key as _, NumberBlock, Rows as _, ScopeRecord, rows, rows_of_meta};
 
 rows! {
     /// The mount tokens.
@@ -29,6 +31,10 @@ rows_of_meta! {
     ClusterKeyRow(b"cluster_key", (), ClusterKey),
     /// The owners of the API tokens that have one, from level 30 on. A row ends with its token.
     TokenOwners(b"token_owner", TokenId, Owner),
+    /// The API tokens that reach only their own directories, from level 37 on. A row ends with its token.
+    LimitedTokens(b"limited_token", TokenId, ()),
+    /// The share links, from level 37 on: (issuing token, link). A row ends with its token.
+    Links(b"share_link", (TokenId, TokenId), Link),
     /// The contact keys of the API tokens that have one, from level 34 on. A row ends with its token.
     ContactKeys(b"contact_key", TokenId, Sha256),
     /// By the root of a scope. Absent unless its directory has been deleted or restored.
@@ -40,6 +46,13 @@ rows_of_meta! {
     /// The dead chunks of confined sessions whose low-water mark does not rule them out yet: (session,
     /// counter).
     DeadChunks(b"dead_chunk", (SessionId, u64), ()),
+}
+
+impl Links {
+    /// Returns the range of the links of `issuer`.
+    pub(crate) fn of(issuer: TokenId) -> KeyRange {
+        KeyRange::prefix(&[Links::PREFIX, &issuer.to_key()].concat())
+    }
 }
 
 /// What a restore needs to know about a scope.

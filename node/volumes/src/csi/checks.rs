@@ -15,7 +15,7 @@ use super::ids::VolumeId;
 /// The mount options that a class or volume may have. Those that name local files are missing, as are `suid`
 /// and `dev`.
 const FLAGS: &str = "ro rw sync async dirsync exec noexec nosuid nodev nosymfollow noatime nodiratime relatime strictatime lazytime \
-    nosnapdir allow_idmap defaults";
+    nosnapdir snapdir-for-all allow_idmap defaults";
 const SETTINGS: &str = "durability timeout cache_ms extent-cache snapdir";
 /// The sidecars add parameters with this prefix.
 pub const RESERVED_PREFIX: &str = "csi.storage.k8s.io/";

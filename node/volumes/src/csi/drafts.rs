@@ -26,7 +26,7 @@ use rustix::fs::{Mode, OFlags, ResolveFlags};
 use tonic::Status;
 
 use super::checks::Parameters;
-use super::ids::{FILES, digest};
+use super::ids::{FILES, TOP, digest};
 use super::store::{exclude_attachments, names_in};
 use crate::cluster::Cluster;
 use crate::contact::Contact;
@@ -85,6 +85,7 @@ impl Drafts {
             name,
             is_published: false,
         };
+        cluster.close(TOP, true)?;
         cluster.make_directories(&inside.map_or_else(|| draft.path(), |name| draft.below(name)))?;
         Ok(draft)
     }

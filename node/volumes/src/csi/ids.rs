@@ -10,6 +10,8 @@ use quorumfs_proto::Sha256;
 use crate::request::VolumeName;
 
 pub const VOLUMES: &str = "csi/volumes";
+/// The directory that contains all that the driver stores.
+pub const TOP: &str = "csi";
 /// The subdirectory with the files of a volume or snapshot.
 pub const FILES: &str = "files";
 /// Longer names are replaced by their digests, because an ID may have 128 bytes.

@@ -128,6 +128,7 @@ impl Catalog {
         permissions.mode.get_or_insert(DEFAULT_MODE);
         let draft = format!("{}/.new-{:016x}", self.directory, rand::random::<u64>());
         let make = || {
+            self.cluster.close(self.directory, true)?;
             self.cluster.make_directories(&draft)?;
             if !settings.permissions.is_empty() {
                 drafts

@@ -6,11 +6,12 @@ use quorumfs_proto::command::{
     AttributeChanges, Condition, FileRange, Held, IfExists, NewInode, NewKind, Privileges, RenameMode,
     Target, XattrMode,
 };
-use quorumfs_proto::key_listing::KeyQuery;
+use quorumfs_proto::key_listing::{KeyQuery, KeyReader};
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::lock::{Lock, LockAction, LockMode, LockOwner, LockRange};
 use quorumfs_proto::object::{ObjectChange, ObjectDetail};
 use quorumfs_proto::path_lock::{LockToken, PathLockAction, PathUse};
+use quorumfs_proto::permissions::Owner;
 use quorumfs_proto::query::{EntryDetail, PastQuery};
 use quorumfs_proto::settings::Setting;
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId};
@@ -19,6 +20,7 @@ use quorumfs_proto::{
 };
 
 const RANGE: FileRange = FileRange { offset: 0, length: 5 };
+const ROOT_USER: Owner = Owner { uid: 0, gid: 0 };
 
 /// A directory with the entries `file`, `link`, `empty` and `full`.
 #[derive(Clone, Copy)]
@@ -331,6 +333,12 @@ pub fn forbidden(tree: Tree, source: SnapshotId) -> Vec<Operation> {
             upload: tree.root,
             part_bytes: 1,
         }),
+        Operation::Require(Condition::Permissions {
+            inode: tree.root,
+            mode: 0o755,
+            owner: ROOT_USER,
+            acl: None,
+        }),
         Operation::SetDurability(Durability::Close),
         Operation::SortNames(tree.root),
         Operation::SetDefersRewrites(false),
@@ -407,9 +415,14 @@ pub fn forbidden_reads(tree: Tree) -> Vec<Query> {
         PastQuery::Details,
     ];
     assert_complete(&past);
+    let keys = || Box::new(KeyQuery::new(tree.root, Vec::new()));
+    let reader = KeyReader {
+        user: ROOT_USER,
+        granted_depth: 0,
+    };
     past.into_iter()
         .map(Query::Past)
-        .chain([Query::ListKeys(Box::new(KeyQuery::new(tree.root, Vec::new())))])
+        .chain([Query::ListKeys(keys()), Query::ListKeysFor(keys(), reader)])
         .chain([Query::PathLocks { path: path() }, Query::SpaceAdvice])
         .chain([Query::Object {
             from: tree.root,

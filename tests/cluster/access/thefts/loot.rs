@@ -51,7 +51,7 @@ pub struct Target<'a> {
 pub struct Loot {
     /// Invitations of any kind, and mount strings.
     pub words: BTreeSet<String>,
-    tokens: BTreeSet<String>,
+    pub tokens: BTreeSet<String>,
     /// Each is `ID:SECRET`.
     s3_keys: BTreeSet<String>,
     links: BTreeSet<String>,

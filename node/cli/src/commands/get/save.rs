@@ -5,23 +5,58 @@
 
 use std::fs::File;
 use std::io::{self, Read, Seek as _};
-use std::os::unix::fs::{MetadataExt as _, fchown};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::Path;
+use std::time::SystemTime;
 
 use anyhow::Context as _;
 use tempfile::NamedTempFile;
 
-pub(super) fn save(content: &mut impl Read, to: &Path) -> anyhow::Result<()> {
+/// The attributes of the downloaded file.
+#[derive(Default)]
+pub(super) struct Original {
+    /// A new file gets these permissions.
+    pub mode: Option<u32>,
+    pub mtime: Option<SystemTime>,
+}
+
+pub(super) fn save(content: &mut impl Read, to: &Path, original: &Original) -> anyhow::Result<()> {
     // These paths refer to an open file descriptor. Write in place, because its holder would not see a
     // replacement file.
     let is_descriptor = ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"]
         .iter()
         .any(|prefix| to.starts_with(prefix));
     if is_descriptor || !to.is_file() {
-        return Ok(write(content, &mut File::create(to)?)?);
+        let is_new = !to.exists();
+        let mode = original.mode.unwrap_or(0o666) & 0o777;
+        let mut file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(mode)
+            .open(to)?;
+        write(content, &mut file)?;
+        if is_new && original.mode.is_some() {
+            // This undoes the umask, on a filesystem that has modes.
+            let _ = file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(mode));
+        }
+    } else {
+        replace(content, to, original)?;
     }
-    // Open the file first to check write permission, which a rename would bypass.
-    let mut earlier = File::options().write(true).open(to)?;
+    if let Some(mtime) = original.mtime.filter(|_| !is_descriptor && to.is_file()) {
+        // Only its owner may set the time of a file.
+        let _ = File::open(to).and_then(|file| file.set_modified(mtime));
+    }
+    Ok(())
+}
+
+fn replace(content: &mut impl Read, to: &Path, original: &Original) -> anyhow::Result<()> {
+    // Open the file first to check write permission, which a rename would bypass. The earlier copy of a
+    // read-only file is read-only too.
+    let mut earlier = match File::options().write(true).open(to) {
+        Err(_) if original.mode == Some(to.metadata()?.mode() & 0o555) => File::open(to)?,
+        opened => opened?,
+    };
     let to = to.canonicalize()?;
     let mut staged = match NamedTempFile::new_in(to.with_file_name("")) {
         Ok(staged) => staged,
@@ -106,9 +141,9 @@ mod tests {
             if has_other_name {
                 fs::hard_link(&file, &other).unwrap();
             }
-            assert!(save(&mut b"part".chain(Broken), &file).is_err());
+            assert!(save(&mut b"part".chain(Broken), &file, &Original::default()).is_err());
             assert_eq!(fs::read(&file).unwrap(), b"the earlier copy");
-            save(&mut &b"new"[..], &file).unwrap();
+            save(&mut &b"new"[..], &file, &Original::default()).unwrap();
             assert_eq!(
                 fs::read(if has_other_name { &other } else { &file }).unwrap(),
                 b"new"

@@ -40,10 +40,10 @@ impl Unpacked {
 }
 
 /// Unpacks the single top-level directory in `stream`. Like `cp -r`, places it inside `to` if that exists,
-/// and otherwise names it `to`.
-pub fn unpack(stream: impl Read, to: &Path) -> anyhow::Result<()> {
+/// and otherwise names it `to`. Returns its path.
+pub fn unpack(stream: impl Read, to: &Path) -> anyhow::Result<PathBuf> {
     let mut directories;
-    let top = if to.exists() {
+    let path = if to.exists() {
         directories = unpack_into(stream, to)?;
         to.join(&directories[0].path)
     } else {
@@ -54,12 +54,12 @@ pub fn unpack(stream: impl Read, to: &Path) -> anyhow::Result<()> {
         to.to_path_buf()
     };
     // Set directory modes last, children first, because a mode may deny the owner access.
-    let top = Directory::at(&top)?;
+    let top = Directory::at(&path)?;
     while let Some(directory) = directories.pop() {
         let below_top: PathBuf = directory.path.components().skip(1).collect();
         directory.finish(top.below(below_top.as_os_str().as_bytes())?.entry().path())?;
     }
-    Ok(())
+    Ok(path)
 }
 
 fn place_of(dir: &Directory, path: &Path) -> io::Result<Place> {

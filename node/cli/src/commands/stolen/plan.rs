@@ -29,11 +29,11 @@ pub struct Inventory {
     /// The ID of the machine on which this command runs, which has not been stolen.
     own: Option<String>,
     /// The names and IDs under which thefts are recorded, each with the time in RFC 3339.
-    thefts: BTreeMap<String, String>,
+    pub thefts: BTreeMap<String, String>,
     members: Vec<MemberView>,
-    certificates: Vec<CertificateView>,
-    tokens: Vec<TokenView>,
-    invitations: Vec<InvitationView>,
+    pub certificates: Vec<CertificateView>,
+    pub tokens: Vec<TokenView>,
+    pub invitations: Vec<InvitationView>,
     mounts: Vec<MountView>,
 }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use quorumfs_proto::{InodeNumber, Timestamp};
 
 use super::upload::{Upload, prune};
-use crate::files::Gateway;
 use crate::files::access::{Caller, if_exists};
+use crate::files::{Gateway, Rights};
 use crate::s3::syntax::error::S3Error;
 
 const IDLE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -40,7 +40,9 @@ impl AbandonedUploads {
         now: Timestamp,
         before: &BTreeMap<InodeNumber, u64>,
     ) -> Result<(), S3Error> {
-        let access = Caller::internal(&gateway.0, Vec::new()).access().await?;
+        let access = Caller::internal(&gateway.0, Rights::unchecked(&[]))
+            .access()
+            .await?;
         let mut removals = Vec::new();
         Upload::for_each(&access, bucket, |upload| {
             let directory = &upload.directory;

@@ -29,7 +29,7 @@ pub(super) struct Upload {
     pub(super) key: String,
     pub(super) bucket: InodeNumber,
     /// The bucket's `.s3-uploads`.
-    parent: InodeNumber,
+    pub(super) parent: InodeNumber,
     pub(super) directory: Attributes,
     pub(super) record: ObjectRecord,
 }
@@ -125,7 +125,7 @@ impl Upload {
         bucket: InodeNumber,
         mut visit: impl FnMut(Upload),
     ) -> Result<(), S3Error> {
-        let Some(parent) = if_exists(access.lookup(bucket, &uploads_name()).await)? else {
+        let Some(parent) = if_exists(access.lookup(None, bucket, &uploads_name()).await)? else {
             return Ok(());
         };
         let mut entries = Entries::of(parent.inode);
@@ -189,7 +189,7 @@ pub(super) async fn prune(access: &Access, bucket: InodeNumber) {
             Operation::Require(Condition::Implicit { directory }),
             Operation::RemoveDirectory { parent, name },
         ];
-        let _ = access.apply(operations).await;
+        let _ = access.apply_unchecked(operations).await;
     }
 }
 

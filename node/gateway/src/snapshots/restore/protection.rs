@@ -17,7 +17,7 @@ use quorumfs_proto::command::{Target, XattrMode};
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, InodeNumber, Name, Operation, Query, XattrName};
 
-use crate::files::access::{Access, if_present};
+use crate::files::access::{Access, MARK_PREFIX, if_present};
 use crate::files::error::CallError;
 use crate::s3::syntax::access_settings::PublicAccessBlock;
 
@@ -171,12 +171,14 @@ impl Protection {
     }
 
     pub(super) fn keeps_permissions(&self) -> bool {
-        self.access.caller.owner.is_some()
+        self.access.caller.rights.owner.is_some()
     }
 
     /// Whether an existing directory keeps this attribute although the snapshot lacks it.
     pub(super) fn keeps(&self, name: &XattrName) -> bool {
-        is_block(name) || (self.keeps_permissions() && AclKind::of(name).is_some())
+        is_block(name)
+            || name.as_bytes().starts_with(MARK_PREFIX.as_bytes())
+            || (self.keeps_permissions() && AclKind::of(name).is_some())
     }
 
     /// Whether the directory `wanted` has been given other permissions than it has in the snapshot.
@@ -265,6 +267,43 @@ impl Protection {
         Ok(new)
     }
 
+    /// Gives `new`, an entry of the live directory `parent`, to the checked user, who cannot create files for
+    /// others. A file that replaces `present` keeps its owner, as if it were written in place.
+    pub(super) async fn assign(
+        &self,
+        new: &mut Guarded,
+        parent: InodeNumber,
+        present: Option<&Attributes>,
+    ) -> Result<(), CallError> {
+        let Attributes {
+            kind,
+            uid,
+            gid,
+            mut mode,
+            ..
+        } = new.attributes;
+        let Some(user) = self.access.caller.rights.user() else {
+            return Ok(());
+        };
+        if uid == user.uid || (kind == FileKind::File && present.is_some_and(|present| present.kind == kind))
+        {
+            return Ok(());
+        }
+        let mut own = new.clone();
+        own.attributes.uid = user.uid;
+        if gid != user.gid {
+            own.attributes.gid = self.access.owner_in(&self.access.known(parent).await?).gid;
+        }
+        if own.attributes.gid != gid {
+            // The new group gets no more than its members had as others.
+            mode &= !0o070 | (mode & 0o007) << 3;
+        }
+        self.customized
+            .lock()
+            .extend((kind == FileKind::Directory).then_some(new.attributes.inode));
+        new.adopt(&own, mode)
+    }
+
     /// Whether `present` may be replaced by a hard link to `target`, whose permissions it would get.
     pub(super) async fn may_link(
         &self,
@@ -291,7 +330,7 @@ impl Protection {
         let successor = directory.and_then(|directory| self.successors.lock().get(&directory).copied());
         let counts = |inode: &InodeNumber| wanted.kind == FileKind::Directory || !inode.is_past();
         let inode = if let Some(successor) = successor.filter(counts) {
-            if_present(self.access.lookup(successor, name).await)?.map(|found| found.inode)
+            if_present(self.access.lookup(None, successor, name).await)?.map(|found| found.inode)
         } else {
             let top = self
                 .top

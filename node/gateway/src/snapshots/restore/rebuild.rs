@@ -121,7 +121,7 @@ impl Rebuild {
             let mut copies = copies.lock();
             copies.all.push((original, directory.place));
             // An administrator's token that is restricted to a directory may not publish.
-            let may_publish = self.access().caller.home.is_empty();
+            let may_publish = self.access().caller.rights.home.is_empty();
             if may_publish && directory.other.is_none() {
                 copies.created.push((original, directory.place));
             }
@@ -160,13 +160,15 @@ impl Rebuild {
             {
                 names.push(pair.name);
             }
-            if names.len() >= OPERATIONS_MAX {
+            if names.len() >= self.access().operations_max(OPERATIONS_MAX) {
                 let operations = self.removals(wanted, parent, std::mem::take(&mut names)).await?;
                 self.apply(operations).await?;
             }
         }
         let mut operations = self.removals(wanted, parent, names).await?;
-        operations.push(self.finish_directory(wanted, parent));
+        if self.access().owns(inode).await? {
+            operations.push(self.finish_directory(wanted, parent));
+        }
         self.apply(operations).await.map(drop)
     }
 
@@ -238,10 +240,12 @@ impl Rebuild {
             (inode, linked) = (None, None);
         }
         let place = (directory, &pair.name);
+        let mut new = self.protection.for_new(place, &wanted, present).await?;
+        self.protection.assign(&mut new, parent, present).await?;
         let Guarded {
             attributes: wanted,
             guards,
-        } = self.protection.for_new(place, &wanted, present).await?;
+        } = new;
         // Guards can be large, so a command carries those of only one entry.
         let fills_command = wanted.kind != FileKind::File && !guards.is_empty();
         if wanted.kind == FileKind::Directory && replaces {
@@ -469,8 +473,11 @@ impl Copier for Rebuild {
         } = directory;
         let mut batch = Batch::default();
         let mut has_changed = !is_unchanged(&wanted, present.as_ref());
+        // A checked user changes only the entries of another user's directory.
+        let is_own = self.access().owns(inode).await?;
         if let Some(present) = present
             && has_changed
+            && is_own
         {
             self.replace_xattrs(&wanted, &present).await?;
         }
@@ -480,13 +487,15 @@ impl Copier for Rebuild {
             }
             has_changed |= pair.directories().is_none() && !pair.is_unchanged();
             self.add(&mut batch, Some(wanted.inode), inode, pair).await?;
-            if batch.entries.len() * ENTRY_OPERATIONS >= OPERATIONS_MAX || batch.bytes >= COMMAND_BYTES_MAX {
+            if batch.entries.len() * ENTRY_OPERATIONS >= self.access().operations_max(OPERATIONS_MAX)
+                || batch.bytes >= COMMAND_BYTES_MAX
+            {
                 self.send(&mut batch, inode, Vec::new()).await?;
             }
         }
         // Set the directory's attributes last, because changing its entries updates its mtime.
         let mut last = Vec::new();
-        if has_changed {
+        if has_changed && is_own {
             last.push(self.finish_directory(&wanted, Target::Inode(inode)));
             // In the other order, a change of the mode or owner would remove the mark of an implicit
             // directory.
@@ -544,11 +553,8 @@ impl RestoreCommands {
         &self,
         operations: Vec<Operation>,
     ) -> Result<(Outcome, Vec<Detached<Client>>), CallError> {
-        self.send(operations, |operations| {
-            self.access
-                .change(|filesystem| async move { filesystem.apply_detached(operations).await })
-        })
-        .await
+        self.send(operations, |operations| self.access.apply_detached(operations))
+            .await
     }
 
     /// Keeps the snapshot from being deleted automatically, even while the restore finds nothing to change.

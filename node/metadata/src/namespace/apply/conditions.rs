@@ -1,5 +1,6 @@
 //! Checks the preconditions of a command.
 
+use quorumfs_proto::access::Access;
 use quorumfs_proto::command::Condition;
 use quorumfs_proto::rules::Rows as _;
 use quorumfs_proto::rules::names::directory;
@@ -51,6 +52,17 @@ pub(crate) fn require(
         Condition::Recovering => {
             transaction.charges.allow_overdraft();
             true
+        }
+        Condition::Permissions {
+            inode,
+            mode,
+            owner,
+            acl,
+        } => {
+            let now = Access::of(transaction, *inode)?;
+            transaction.inode(*inode)?.attributes.mode == *mode
+                && (now.uid, now.gid) == (owner.uid, owner.gid)
+                && acl.is_none_or(|acl| acl == now.acls[0])
         }
         Condition::Tenure(tenure) => !is_late(transaction, *tenure)?,
         Condition::Version {

@@ -19,12 +19,13 @@ use crate::apply::transaction::Transaction;
 use crate::apply::writer::RowWriter;
 use crate::command::{ApplyResult, Effects, SessionKey};
 use crate::fault::{Failure, StorageFault};
-use crate::limits::{CONFINED_SESSIONS_MAX, TOKEN_SESSIONS_MAX, TOKENS_MAX, level};
+use crate::limits::{CONFINED_SESSIONS_MAX, LINKS_MAX, TOKEN_SESSIONS_MAX, TOKENS_MAX, level};
 use crate::store::overlay::KeyRange;
 use crate::tables::{Chunks, OpenUntilToken, SessionKeys, Sessions, Tokens};
+use crate::tokens::links::Link;
 use crate::tokens::tables::{
-    ClusterKeyRow, ContactKeys, MountTokens, RemovedTokens, Reservations, ReservedUntil, SessionTokens,
-    TokenOwners,
+    ClusterKeyRow, ContactKeys, LimitedTokens, Links, MountTokens, RemovedTokens, Reservations,
+    ReservedUntil, SessionTokens, TokenOwners,
 };
 use crate::tokens::{ClusterKey, MountToken, Token, TokenId};
 
@@ -38,8 +39,12 @@ impl RowWriter {
             return Ok(());
         }
         self.remove_existing::<TokenOwners>(&id)?;
+        self.remove_existing::<LimitedTokens>(&id)?;
         let Some(token) = token else {
             self.remove::<Tokens>(&id);
+            for key in self.collect_keys::<Links>(Links::of(id), LINKS_MAX)? {
+                self.remove::<Links>(&key);
+            }
             self.remove_existing::<ContactKeys>(&id)?;
             return Ok(self.drop_unused_provenance(id)?);
         };
@@ -68,6 +73,49 @@ impl RowWriter {
         self.require_level(level::TEAMS)?;
         self.set_token(id, Some(token))?;
         self.put::<TokenOwners>(&id, &owner);
+        Ok(())
+    }
+
+    /// Applies [`crate::LogBody::SetLimitedToken`].
+    pub(crate) fn set_limited_token(&mut self, id: TokenId, token: &Token) -> Result<(), Failure> {
+        self.require_level(level::ACTORS)?;
+        self.set_token(id, Some(token))?;
+        self.put::<LimitedTokens>(&id, &());
+        Ok(())
+    }
+
+    /// Applies [`crate::LogBody::SetLink`]. A new link takes the place of its issuer's expired ones.
+    pub(crate) fn set_link(&mut self, key: (TokenId, TokenId), link: Option<&Link>) -> Result<(), Failure> {
+        self.require_level(level::ACTORS)?;
+        let Some(link) = link else {
+            self.remove_existing::<Links>(&key)?;
+            return Ok(());
+        };
+        let (issuer, _) = key;
+        if issuer != TokenId(0) && !self.contains::<Tokens>(&issuer)? {
+            return Err(FsError::NotFound.into());
+        }
+        let (mut expired, mut count) = (Vec::new(), 0);
+        for row in self.layers.scan::<Links>(Links::of(issuer))? {
+            match row? {
+                (other, known) if known.expires <= self.now => expired.push(other),
+                (other, _) => count += usize::from(other != key),
+            }
+        }
+        if count >= LINKS_MAX {
+            return Err(FsError::NoSpace.into());
+        }
+        for other in expired {
+            self.remove::<Links>(&other);
+        }
+        let created = self.now;
+        self.put::<Links>(
+            &key,
+            &Link {
+                created,
+                ..link.clone()
+            },
+        );
         Ok(())
     }
 

@@ -1,0 +1,108 @@
+//! The directories of tokens, and the checks that the daemon's own routes need from the gateway.
+
+use quorumfs_proto::command::{NewKind, Target};
+use quorumfs_proto::permissions::LIST;
+use quorumfs_proto::scope::Owner;
+use quorumfs_proto::{Attributes, Name};
+
+use super::Gateway;
+use super::access::{ATTEMPTS_MAX, Access, CLOSED_MODE, Caller, changed_each_time, marking, unless_outdated};
+use super::error::{ApiError, ErrorCode};
+use super::locate::{Directory, display_names, locate_directory};
+use super::rights::Rights;
+
+impl Gateway {
+    async fn access(&self, rights: Rights) -> Result<Access, ApiError> {
+        Caller::internal(&self.0, rights).access().await
+    }
+
+    /// Creates the directory at `path` for `owner`, closed to others, and its missing parents as usual.
+    /// Returns `false` if it exists.
+    ///
+    /// # Errors
+    /// 409 if the path leads through something else than directories.
+    pub async fn provide_directory(&self, path: &[Name], owner: Option<Owner>) -> Result<bool, ApiError> {
+        let access = self.access(Rights::unchecked(&[])).await?;
+        Ok(provide(access, path, owner).await?.1)
+    }
+
+    /// Makes the top-level directory `name` one of the own directories of `token`, and creates it if
+    /// necessary.
+    ///
+    /// # Errors
+    /// 409 if something else has that name.
+    pub async fn grant_directory(&self, token: u64, name: &Name) -> Result<(), ApiError> {
+        let access = self.access(Rights::unchecked(&[])).await?;
+        let (directory, _) = provide(access.clone(), std::slice::from_ref(name), None).await?;
+        access
+            .apply(vec![marking(Target::Inode(directory.inode), token, name)])
+            .await?;
+        Ok(())
+    }
+
+    /// Fails with 403 if `path` is a directory of which `rights` permit no complete listing.
+    ///
+    /// # Errors
+    /// Also 503.
+    pub async fn require_listable(&self, rights: Rights, path: &[Name]) -> Result<(), ApiError> {
+        if !rights.is_restricted() {
+            return Ok(());
+        }
+        if path.len() < rights.top_depth() {
+            return Err(ErrorCode::NotPermitted
+                .because("the token reaches only its own directories")
+                .hint("name one of them"));
+        }
+        let access = self.access(rights).await?;
+        match access.find_directory(path).await? {
+            Some(found) => Ok(access.require(&found, LIST).await?),
+            None => {
+                Err(ErrorCode::NotFound.because(format!("there is no directory '{}'", display_names(path))))
+            }
+        }
+    }
+
+    /// Whether `rights` permit listing the directory at `path`, and those above it down from `depth`.
+    ///
+    /// # Errors
+    /// 503 if the cluster is unavailable.
+    pub async fn is_listable(&self, rights: Rights, depth: usize, path: &[Name]) -> Result<bool, ApiError> {
+        let access = self.access(rights).await?;
+        Ok(access.would_list(depth, path).await?
+            && match access.find_directory(path).await? {
+                Some(found) => access.may(&found, LIST).await?,
+                None => false,
+            })
+    }
+}
+
+/// Returns the directory at `path`, and whether it is new.
+async fn provide(
+    mut access: Access,
+    path: &[Name],
+    owner: Option<Owner>,
+) -> Result<(Attributes, bool), ApiError> {
+    for _ in 0..ATTEMPTS_MAX + path.len() {
+        let (nearest, existing) = match locate_directory(&access, path).await? {
+            Directory::Found(found) => return Ok((found, false)),
+            Directory::Missing { nearest, existing } => (nearest, existing),
+            Directory::Blocked { at, .. } => {
+                let message = format!("'/{}' is not a directory", display_names(&path[..=at]));
+                return Err(ErrorCode::NotADirectory.because(message));
+            }
+        };
+        let is_last = existing + 1 == path.len();
+        access.caller.rights.owner = owner.filter(|_| is_last);
+        let mode = is_last.then_some(CLOSED_MODE);
+        let made = access.create(
+            &nearest,
+            path[existing].clone(),
+            (NewKind::Directory, mode),
+            Vec::new(),
+        );
+        if let Some(made) = unless_outdated(made.await)?.filter(|_| is_last) {
+            return Ok((made, true));
+        }
+    }
+    Err(changed_each_time())
+}
