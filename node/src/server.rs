@@ -101,11 +101,6 @@ async fn serve_with(
     // Check the TLS files before upgrading the data directory, because the previous version cannot use it
     // afterwards.
     let tls = read_tls(&config)?;
-    let public = config
-        .http_tls
-        .as_ref()
-        .map(PublicCertificate::read)
-        .transpose()?;
     let directory = open_directory(&config).await?;
     quorumfs_flow::RESOLVER.store_at(&config.data.join(ADDRESS_FILE));
     if config.has_machine {
@@ -126,9 +121,10 @@ async fn serve_with(
     if let Some(tls) = &tls {
         tls.follow_files(&tasks);
     }
-    if let Some(public) = &public {
-        public.follow_files(&tasks);
-    }
+    let public = config
+        .http_tls
+        .as_ref()
+        .map(|files| PublicCertificate::follow(files, &tasks));
     let transport = Arc::new(Transport::new(tls.clone()));
     let node = Arc::new(Node::new(own, &config, directory, tasks));
     reporting::start(&node, Duration::from_secs(config.metrics_summary_s));

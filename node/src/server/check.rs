@@ -17,7 +17,6 @@ use quorumfs_node_cluster::membership::formats::{
     CONTENT_DIRECTORY, LOG_DIRECTORY, METADATA_FILE, require_known_formats,
 };
 use quorumfs_node_cluster::membership::identity::{DataDirectory, IdentityError};
-use quorumfs_node_gateway::connections::PublicCertificate;
 use quorumfs_node_http::authorization::own_token::OwnToken;
 use quorumfs_node_storage::require_intact_disk_list;
 
@@ -33,11 +32,6 @@ pub fn check(config: &Config) -> anyhow::Result<()> {
         bail!("{address} is not an address of this machine; check the network, --slot and --listen-*");
     }
     read_tls(config)?;
-    config
-        .http_tls
-        .as_ref()
-        .map(PublicCertificate::read)
-        .transpose()?;
     let data = &config.data;
     DataDirectory::require_usable(data, config.slot)?;
     OwnToken::read(data).context("cannot read admin-token in the data directory")?;

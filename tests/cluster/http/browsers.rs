@@ -218,13 +218,6 @@ fn the_second_certificate_is_chosen_and_reloaded() {
     let cluster = cluster(&sandbox);
     let node = cluster.http(1).address();
     run(&sandbox, ": >fullchain.pem");
-    let checked = node_command(&sandbox, &cluster).arg("--check").output();
-    assert!(String::from_utf8_lossy(&checked.unwrap().stderr).contains("--http-cert"));
-    cluster.start_node_by(1, node_command(&sandbox, &cluster));
-    assert!(!cluster.wait_ended(1, HANG).success());
-    cluster.wait_log(1, "fullchain.pem: it has no certificate", HANG);
-
-    run(&sandbox, "cp first.pem fullchain.pem");
     let s3 = format!("localhost:{}", sandbox.port());
     let mut command = node_command(&sandbox, &cluster);
     command.args(["--s3", &s3]);
@@ -236,7 +229,15 @@ fn the_second_certificate_is_chosen_and_reloaded() {
     };
     let own = shown(node, "unknown.example.com");
     assert!(own.contains("localhost"), "{own}");
-    assert_eq!(shown(node, "files.example.org"), "first");
+    assert_eq!(shown(node, "files.example.org"), own);
+    wait_for("the status has a notice", HANG, || {
+        administer(&sandbox, &cluster, "quorumfs status || true")
+            .contains("fullchain.pem: it has no certificate")
+    });
+    run(&sandbox, "cp first.pem fullchain.pem");
+    wait_for("the certificate is shown", HANG, || {
+        shown(node, "files.example.org") == "first"
+    });
     assert_eq!(shown(node, "localhost"), "first");
     administer(&sandbox, &cluster, "quorumfs ls /");
     assert_eq!(shown(&s3, "files.example.org"), "first");

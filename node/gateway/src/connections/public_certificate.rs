@@ -1,9 +1,11 @@
 //! A node's second certificate, from a CA that browsers trust.
 //!
-//! Invariant: it replaces the cluster's certificate only for a client that asks for one of its names, and
-//! never for a client of QuorumFS that could accept the cluster's.
+//! Invariants:
+//! - It replaces the cluster's certificate only for a client that asks for one of its names, and never for a
+//!   client of QuorumFS that could accept the cluster's.
+//! - Unusable files never stop the node, because other programs renew them unattended.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
@@ -17,35 +19,44 @@ use rustls::{CipherSuite, ServerConfig};
 /// Interval at which the files are reread.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The currently loaded certificate.
+/// The files, and the last usable certificate from them.
 #[derive(Clone)]
-pub struct PublicCertificate(Arc<Certificates>);
+pub struct PublicCertificate {
+    files: TlsFiles,
+    loaded: Arc<OnceLock<Arc<Certificates>>>,
+}
 
 impl PublicCertificate {
-    /// Reads the files. The certificate need not be signed by their CA.
-    ///
-    /// # Errors
-    /// The file that cannot be used, and why.
-    pub fn read(files: &TlsFiles) -> anyhow::Result<PublicCertificate> {
-        let certificates = Certificates::read(files).context("--http-cert and --http-key")?;
-        Ok(PublicCertificate(certificates))
+    /// Reads the files, and starts to reload them when they change. The certificate need not be signed by
+    /// their CA. There is no warning before it expires, because public CAs renew theirs late.
+    pub fn follow(files: &TlsFiles, tasks: &Arc<Tasks>) -> PublicCertificate {
+        let public = PublicCertificate {
+            files: files.clone(),
+            loaded: Arc::default(),
+        };
+        // The first browser must not get the cluster's certificate. The worker reports a failure.
+        let _ = public.load();
+        tasks
+            .worker("http-certificate", &public)
+            .now_and_every(POLL_INTERVAL)
+            .start(Self::check_files);
+        public
     }
 
-    /// Starts to reload changed files. There is no warning before the certificate expires, because public CAs
-    /// renew theirs late.
-    pub fn follow_files(&self, tasks: &Arc<Tasks>) {
-        tasks
-            .worker("http-certificate", self)
-            .every(POLL_INTERVAL)
-            .start(Self::check_files);
+    fn load(&self) -> anyhow::Result<Arc<Certificates>> {
+        if let Some(loaded) = self.loaded.get() {
+            loaded.reload().context("the previous --http-cert stays in use")?;
+            return Ok(loaded.clone());
+        }
+        let read = Certificates::read(&self.files)
+            .context("browsers get the cluster's certificate until --http-cert and --http-key are usable")?;
+        Ok(self.loaded.get_or_init(|| read).clone())
     }
 
     async fn check_files(self) -> StepResult {
-        let certificates = self.0.clone();
-        let reloaded = quorumfs_runtime::blocking(move || certificates.reload()).await?;
-        reloaded.context("the previous --http-cert stays in use")?;
+        let certificates = quorumfs_runtime::blocking(move || self.load()).await??;
         let now = Timestamp::from(SystemTime::now());
-        let is_valid = self.0.own().is_none_or(|own| now.seconds < own.ends_unix_s);
+        let is_valid = certificates.own().is_none_or(|own| now.seconds < own.ends_unix_s);
         anyhow::ensure!(is_valid, "--http-cert has expired; renew it");
         Ok(Step::Idle)
     }
@@ -57,7 +68,7 @@ impl PublicCertificate {
         hello: impl Fn() -> ClientHello<'a>,
         cluster: &ServerConfig,
     ) -> Option<ServerConfig> {
-        let public = self.0.acceptor(Port::Http).config().clone();
+        let public = self.loaded.get()?.acceptor(Port::Http).config().clone();
         if !has_name(&public, hello()) || (is_own_client(&hello(), cluster) && has_name(cluster, hello())) {
             return None;
         }
