@@ -403,6 +403,18 @@ fn adopted_backup_resumes_and_stays_unchanged() {
 }
 
 #[test]
+fn restore_adds_no_old_log_beside_a_newer_file() {
+    on_mount(
+        "backup-old-log",
+        "mkdir $m/db.index; for name in db-wal db db-shm db.index/a dbase same same-wal; do echo old >$m/$name; done
+        set_up vault; quorumfs backup run vault; mkdir copy; echo newer >copy/db; cp -p $m/same copy
+        fails 'outdated log' quorumfs backup restore vault copy; test $(ls copy | paste -sd,) = db,dbase,same,same-wal
+        quorumfs backup restore vault copy/db-wal --only db-wal; grep old copy/db-wal
+        quorumfs backup restore vault copy --overwrite; same $m copy",
+    );
+}
+
+#[test]
 fn restore_destroys_nothing() {
     on_mount(
         "backup-careful-restore",

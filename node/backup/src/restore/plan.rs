@@ -113,6 +113,8 @@ pub(super) struct Plan<'a> {
     pub(super) progress: Progress,
     /// The target's inodes with several names that stand for an inode of the backup.
     claimed: HashSet<u64>,
+    /// The files of the target that stay, although they may differ from the backup.
+    kept: HashSet<Vec<u8>>,
     root: Directory,
     pub(super) opened_up: HashMap<Vec<u8>, Permissions>,
 }
@@ -140,6 +142,7 @@ impl<'a> Plan<'a> {
             faults: source.faults,
             progress: Progress::new("compared", None),
             claimed: HashSet::new(),
+            kept: HashSet::new(),
             root: target.root.clone(),
             opened_up: HashMap::new(),
         };
@@ -171,6 +174,7 @@ impl<'a> Plan<'a> {
                 }
             }
             let saved = source.files.below(path).ok();
+            let kept_before = plan.kept.len();
             for &offset in &listing.entries {
                 let record = source.record(offset)?;
                 let state = match (inherited, &live) {
@@ -191,7 +195,15 @@ impl<'a> Plan<'a> {
                 });
                 let state =
                     state.unwrap_or_else(|error| plan.fail(target, &target.path_of(&record.path), &error));
+                if inherited.is_none() && matches!(state, Done(Kept | Failed)) {
+                    plan.kept.insert(target.path_of(&record.path));
+                }
                 group.entries.push(Item::new(offset, state));
+            }
+            if plan.kept.len() > kept_before {
+                for item in group.entries.iter_mut().filter(|item| item.state == Planned(Add)) {
+                    item.state = plan.missing(target, &target.path_of(&source.record(item.offset)?.path));
+                }
             }
             plan.groups.push(group);
         }
@@ -265,7 +277,7 @@ impl<'a> Plan<'a> {
             None => {}
         }
         let Some((place, found)) = target.root.find(path)? else {
-            return Ok(Planned(Add));
+            return Ok(self.missing(target, path));
         };
         if !found.is_dir() {
             return Ok(self.differs(target, path));
@@ -317,6 +329,22 @@ impl<'a> Plan<'a> {
             .warn(&format!("skipped {}, which {reason}", target.shown(path)));
         self.skipped.push(path.to_vec());
         Done(Skipped)
+    }
+
+    /// Adds a missing entry, unless it is named `X-*` or `X.*` after a kept file `X`. SQLite
+    /// would apply an old `-wal` or `-journal` to the newer database.
+    fn missing(&self, target: &Target, path: &[u8]) -> State {
+        let mut ends = path.len() - split(path).1.len()..path.len();
+        let Some(end) = ends.find(|end| b"-.".contains(&path[*end]) && self.kept.contains(&path[..*end]))
+        else {
+            return Planned(Add);
+        };
+        self.progress.warn(&format!(
+            "{}: not added, because it may be an outdated log of {}, which stays; if it is not, restore it alone with --only",
+            target.shown(path),
+            target.shown(&path[..end])
+        ));
+        Done(Kept)
     }
 
     fn differs(&self, target: &Target, path: &[u8]) -> State {
