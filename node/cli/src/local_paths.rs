@@ -4,22 +4,21 @@
 //! Such a path is rejected with a suggested correction. It is not translated automatically, because the mount
 //! may belong to another cluster and the mounted directory may have been renamed.
 //!
-//! Invariants: a plain relative path is always resolved from the filesystem's root, as scripts expect. An
-//! absolute path into a mount is also taken literally if the mount point's path exists in the cluster or in a
+//! Invariants: a relative path into a mount is accepted only if it means the same from the filesystem's root.
+//! An absolute path into a mount is taken literally if the mount point's path exists in the cluster or in a
 //! snapshot, if the token does not permit checking that, or if the command creates a token. Mounts are
 //! identified from the mount table, so a hung mount does not block the command. The exception is a mount
-//! whose `fsname` option hides its source; it must be accessed to find out whether it shows the cluster's
-//! root.
+//! whose source is hidden by `fsname` or a token; it must be accessed to find out whether it shows the
+//! cluster's root.
 
-use std::io::{self, IsTerminal as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::ensure;
 use quorumfs_api::files::FileEntry;
-use quorumfs_api_client::Node;
 use quorumfs_api_client::files::is_or_was_there;
-use quorumfs_local::output::{complain, confirm};
+use quorumfs_api_client::{Node, unless};
+use quorumfs_local::output::complain;
 use quorumfs_runtime::mount_table;
 
 use crate::arguments::Command;
@@ -59,11 +58,10 @@ struct Inside<'a> {
 pub fn check(command: &Command, node: impl Fn() -> anyhow::Result<Node>) -> anyhow::Result<()> {
     let table = mount_table::read().unwrap_or_default();
     let mounts = Vec::from_iter(table.iter().filter_map(Mount::of));
-    let current = std::env::current_dir().unwrap_or_default();
-    let is_watched = io::stderr().is_terminal();
+    // Unlike getcwd(3), this also names a directory that has been deleted.
+    let current = std::fs::read_link("/proc/self/cwd").unwrap_or_default();
     for path in paths_of(command) {
-        let is_plain = matches!(Path::new(path).components().next(), Some(Component::Normal(_)));
-        if path.is_empty() || mounts.is_empty() || (is_plain && !is_watched) {
+        if path.is_empty() || mounts.is_empty() {
             continue;
         }
         let Some(inside) = locate(&mounts, &current.join(path), LINKS_MAX) else {
@@ -72,38 +70,34 @@ pub fn check(command: &Command, node: impl Fn() -> anyhow::Result<Node>) -> anyh
         let mount = inside.mount;
         let entrance = inside.entrance;
         let directory = match &mount.directory {
-            None if mount.shows_root(&node()?) => Some(Path::new("/")),
+            None if mount.shows_root(&node()?)? => Some(Path::new("/")),
             known => known.as_deref(),
         };
         let from_root = normalized(Path::new(path));
         let advice = match directory.map(|directory| normalized(&directory.join(inside.below))) {
             Some(meant) if meant == from_root && !path.starts_with("../") => continue,
             Some(meant) => format!("you probably mean '{}'", meant.display()),
-            None => format!("{} is a mount of a different directory", mount.point.display()),
+            None => format!(
+                "{} may be a mount of a different directory",
+                mount.point.display()
+            ),
         };
         let literal = from_root.strip_prefix("/")?.display();
-        let warning = format!("'{path}' means '/{literal}' in the cluster; {advice}.");
+        let is_absolute = path.starts_with('/');
         // Only warn: a token may name a directory that does not exist yet, and creating it modifies no files.
-        if path.starts_with('/') && matches!(command, Command::Token { .. }) {
-            complain!("{warning}");
+        if is_absolute && matches!(command, Command::Token { .. }) {
+            complain!("'{path}' means '/{literal}' in the cluster; {advice}.");
             continue;
         }
-        ensure!(
-            is_plain
-                || (path.starts_with('/')
-                    && is_or_was_there(&node()?, entrance.to_string_lossy().trim_start_matches('/'))?),
-            "'{path}' is in a mount, but paths begin at the root of the filesystem, not at the current directory or \
-             the root of this machine; {advice} (for '/{literal}' in the cluster, write '{literal}')"
-        );
-        let destroys = match command {
-            Command::Restore(restore) => !restore.dry_run && restore.to.is_none(),
-            other => matches!(other, Command::Rm(RmArgs { .. })),
+        let remedy = match is_absolute {
+            true => format!("write '{literal}' in a directory from which that leads into no mount"),
+            false => format!("write '/{literal}'"),
         };
-        if is_watched && destroys && io::stdin().is_terminal() {
-            ensure!(confirm(&warning)?, "nothing was changed");
-        } else if is_watched {
-            complain!("{warning}");
-        }
+        ensure!(
+            is_absolute && is_or_was_there(&node()?, entrance.to_string_lossy().trim_start_matches('/'))?,
+            "'{path}' is in a mount, but paths begin at the root of the filesystem, not at the current directory or \
+             the root of this machine; {advice} (for '/{literal}' in the cluster, {remedy})"
+        );
     }
     Ok(())
 }
@@ -156,14 +150,14 @@ fn paths_of(command: &Command) -> Vec<&String> {
 
 impl Mount {
     /// Whether the mount point contains the first entry of the cluster's root, judged by its inode number.
-    /// Also true if the root is empty.
-    fn shows_root(&self, node: &Node) -> bool {
+    /// Also true if the root is empty, and false if the token may not list it.
+    fn shows_root(&self, node: &Node) -> anyhow::Result<bool> {
         let is_here = |entry: &FileEntry| {
             let found = self.point.join(&entry.path).symlink_metadata();
             found.is_ok_and(|found| entry.inode == found.ino())
         };
-        node.get::<Vec<_>>("/files?dir=&limit=1")
-            .is_ok_and(|first| first.iter().all(is_here))
+        let first = unless("not_permitted", node.get::<Vec<_>>("/files?dir=&limit=1"))?;
+        Ok(first.is_some_and(|first| first.iter().all(is_here)))
     }
 
     /// Interprets a line of the mount table; `None` for other filesystems.

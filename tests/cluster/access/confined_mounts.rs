@@ -184,7 +184,7 @@ fn hard_links_change_nothing_outside() {
     let run = |script: &str| shell(&cluster.script_in(all.directory(), &format!("exec 2>&1; {script}")));
     run(
         "mkdir -p top/one; cd top; echo original >one/f; cp -al one two; cp -al one archive
-        quorumfs token create probe --mount --directory top/one 2>&1 | grep 'hard links'
+        quorumfs token create probe --mount --directory /top/one 2>&1 | grep 'hard links'
         quorumfs snapshot create linked",
     );
     for directory in ["top/one", "top/two"] {

@@ -250,13 +250,12 @@ fn mounted_path_is_not_misread() {
     quorumfs_tests::shell(&cluster.script_in(
         mount.directory(),
         r#"top=$PWD; ln -s "$top" ../link; mkdir work; echo root >x; echo work >work/x; test $(quorumfs get ./x) = root; cd work
-        for path in ./x ../work/x "$top/work/x" "${top%/*}/link/work/x"; do
+        for path in x ./x ../work/x "$top/work/x" "${top%/*}/link/work/x"; do
             for command in rm get ls du verify history restore 'restore /x --to' 'put x' 'quota set'; do
                 fails "probably mean '/work/x'" quorumfs $command "$path"
             done
         done
-        echo no | timeout 60 script -qc 'quorumfs rm x' /dev/null | grep -q 'nothing was changed'
-        test $(quorumfs get x) = root; test $(quorumfs get /work/x) = work
+        test $(quorumfs get /x) = root; test $(quorumfs get /work/x) = work
         mkdir -p "$top$top"; echo literal >"$top$top/x"; test $(quorumfs get "$top/x") = literal"#,
     ));
     // The name of such a mount does not say which directory it shows.

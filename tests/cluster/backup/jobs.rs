@@ -199,7 +199,7 @@ fn program_reads_snapshot_and_reports_result() {
     assert!(killed["last_success"].is_null(), "{killed}");
     assert_eq!(manual_snapshots(&cluster), [killed["pending"].clone()]);
     run(r#"quorumfs --json snapshot list | grep 'a backup is running'
-        quorumfs backup run cloud -- sh -ec 'echo two | quorumfs put - team/file; test "$(ls -A) $(cat file)" = "file one"; ! touch new'
+        quorumfs backup run cloud -- sh -ec 'echo two | quorumfs put - /team/file; test "$(ls -A) $(cat file)" = "file one"; ! touch new'
         test "$(ls state/cloud)" = job.json"#);
     assert!(job(&cluster, "cloud")["last_success"].is_string());
     assert!(manual_snapshots(&cluster).is_empty());

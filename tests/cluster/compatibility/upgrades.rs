@@ -232,7 +232,7 @@ struct OldCredentials {
 
 impl OldCredentials {
     fn create(cluster: &Cluster<'_>, mount: &Mount) -> OldCredentials {
-        let script = "mkdir site; cd site; echo first | tee open closed; chmod 644 open; chmod 600 closed; sync .; quorumfs public add site";
+        let script = "mkdir site; cd site; echo first | tee open closed; chmod 644 open; chmod 600 closed; sync .; quorumfs public add /site";
         shell(&cluster.script_in(mount.directory(), script));
         let http = cluster.http(1);
         let [plain, owned] = [None, Some("7:8")].map(|owner| {

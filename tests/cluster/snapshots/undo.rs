@@ -71,7 +71,7 @@ fn restores_tree() {
     tree::assert_equal(&sandbox.path("changed"), &mount.path("tree"));
     run(
         r#"touch newer; for path in . ./ .snapshots/first; do (cd a; fails 'current directory' quorumfs restore "$path"); done
-        (cd a; fails 'current directory' quorumfs restore . --at first)
+        (cd a; fails 'current directory' quorumfs restore . --at first); fails 'current directory' quorumfs restore .snapshots/first
         echo no | timeout 60 script -qc 'quorumfs restore / --at first' /dev/null | grep -q 'nothing was restored'; test -e newer"#,
     );
     run("quorumfs rm -r tree; quorumfs restore / --at first");

@@ -114,7 +114,7 @@ fn user_restores_a_colleagues_file_as_a_copy() {
     )
     .expect(&[403]);
     assert_eq!(run("ls judge/team/tree | wc -l"), "151\n");
-    run("cd judge; rm -r team/tree/closed; mkdir other; quorumfs quota set judge/team --inodes 1000");
+    run("cd judge; rm -r team/tree/closed; mkdir other; quorumfs quota set /judge/team --inodes 1000");
     let replace = |from| anna.ask("MOVE", from, &[("destination", "/dav/judge/team/tree")], "");
     run("chmod 777 judge/other; touch judge/other/file");
     replace("/dav/judge/other").expect(&[409]);

@@ -26,7 +26,7 @@ const TREE: &str = "umask 022; mkdir -p site/closed/$mark-quota site/closed/$mar
     quorumfs snapshot create early
     rm closed/$mark-deleted replaced; echo $mark >replaced; mv moved closed/; rm -r anew; mkdir anew
     chmod 600 secret replaced; chmod 700 closed anew; sync .
-    quorumfs quota set site/closed/$mark-quota --inodes 100; quorumfs snapshot exclude site/closed/$mark-excluded";
+    quorumfs quota set /site/closed/$mark-quota --inodes 100; quorumfs snapshot exclude /site/closed/$mark-excluded";
 
 /// The paths that a client may know.
 fn known_paths() -> Vec<String> {
