@@ -69,6 +69,12 @@ pub fn permits(
     wanted: u16,
 ) -> bool {
     let shift = match acl.filter(|_| depends_on_acl(inode, uid)) {
+        // Reading and searching are separate checks, so each may pass through another group's entry.
+        Some(acl) if wanted == LIST => {
+            return [READ, SEARCH]
+                .into_iter()
+                .all(|part| acl.grants(uid, inode.gid, &is_in_group, part));
+        }
         Some(acl) => return acl.grants(uid, inode.gid, is_in_group, wanted),
         None if uid == Some(inode.uid) => 6,
         None if is_in_group(inode.gid) => 3,
