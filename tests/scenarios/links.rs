@@ -10,7 +10,7 @@ use super::lan::{Job, Lan, MIB, link_time};
 use super::stage::{machine_of, stage};
 
 const REPLICAS: usize = 3;
-/// The longest time of a transfer, as a multiple of what the links need.
+/// The maximum time of a transfer, as a multiple of what the links need.
 const TIME_MAX: f64 = 1.3;
 /// With more nodes than replicas, single writes take 1.14 to 1.33 depending on the seed. Their mean must
 /// still meet [`TIME_MAX`].
