@@ -143,7 +143,10 @@ pub const RESUMPTION: u32 = 36;
 /// to their own directories, and share links are stored (`LogBody::SetLimitedToken`, `LogBody::SetLink`, and
 /// the rows `limited_token` and `share_link` of `meta`).
 pub const ACTORS: u32 = 37;
+/// Restores from backups are recorded (`LogBody::SetRestore` and the row `restores` of `meta`), and no restore
+/// replaces a file that a mount uses (`Query::FileUser`).
+pub const RESTORES: u32 = 38;
 /// The level of the previous release. A cluster serves nothing below it, and refuses the nodes that lack it.
 pub const OLDEST: u32 = SHARES;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = ACTORS;
+pub const NEWEST: u32 = RESTORES;

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::attributes::{Attributes, FileKind};
 use crate::chunk::Extent;
 use crate::durability::{Durability, WriteBackSettings};
-use crate::ids::InodeNumber;
+use crate::ids::{InodeNumber, SessionId};
 use crate::key_listing::{KeyPage, KeyQuery, KeyReader};
 use crate::lock::FileLocks;
 use crate::name::{Name, SymlinkTarget, XattrName};
@@ -132,6 +132,23 @@ pub enum Query {
     Settings,
     /// Like [`Query::ListKeys`], without what the reader may not see. From [`crate::level::ACTORS`] on.
     ListKeysFor(Box<KeyQuery>, KeyReader),
+    /// Has the leader ask the mounts whether they write or lock one of up to [`FILES_ASKED_MAX`] files:
+    /// [`Reply::FileUser`]. From [`crate::level::RESTORES`] on.
+    FileUser(Vec<InodeNumber>),
+}
+
+/// Maximum number of files in a [`Query::FileUser`].
+pub const FILES_ASKED_MAX: usize = 2048;
+
+/// A mount that would lose data or a lock if a file were removed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileUser {
+    /// The mount's session.
+    pub session: SessionId,
+    /// The mount's host and mount point.
+    pub location: String,
+    /// The file; `None` if the mount does not respond.
+    pub file: Option<InodeNumber>,
 }
 
 /// A query about all snapshots. The order of the variants is part of the encoding: append, never reorder.
@@ -217,6 +234,8 @@ pub enum Reply {
     Prefetched(Vec<Option<Guessed>>),
     /// The settings of the cluster.
     Settings(ClusterSettings),
+    /// A user of one of the files, if there is any.
+    FileUser(Option<FileUser>),
 }
 
 impl Reply {
@@ -336,6 +355,11 @@ impl Query {
     /// Requests whether mounts may defer rewrites.
     pub fn defers_rewrites() -> TypedQuery<bool> {
         typed!(DefersRewrites, Query::DefersRewrites)
+    }
+
+    /// Requests a mount that writes or locks one of `files`.
+    pub fn file_user(files: Vec<InodeNumber>) -> TypedQuery<Option<FileUser>> {
+        typed!(FileUser, Query::FileUser(files))
     }
 
     /// Requests all settings of the cluster.

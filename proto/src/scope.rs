@@ -163,6 +163,7 @@ impl Scope {
             | Query::SpaceAdvice
             | Query::Object { .. }
             | Query::ListKeysFor(..)
+            | Query::FileUser(_)
             | Query::ListKeys(_) => Err(FsError::NotPermitted),
         }
     }

@@ -43,7 +43,7 @@ use quorumfs_node_leader::sessions::SessionTracker;
 use quorumfs_node_leader::snapshots::SnapshotKeeper;
 use quorumfs_node_leader::space_advice::space_advice;
 use quorumfs_node_leader::write::WritePath;
-use quorumfs_node_status::cluster_health::{Assessment, Facts, Hardware, Obstacle, assess};
+use quorumfs_node_status::cluster_health::{Assessment, BackupRestore, Facts, Hardware, Obstacle, assess};
 use quorumfs_node_status::history::History;
 use quorumfs_node_status::metrics::report;
 use quorumfs_node_status::notifier::{Notifier, Observation};
@@ -155,6 +155,20 @@ impl Components {
         );
         jobs.sort_by(|one, other| one.name.cmp(&other.name));
         jobs
+    }
+
+    fn unfinished_restores(&self) -> Vec<BackupRestore> {
+        let view = self.context.view();
+        let restores = view.restores().unwrap_or_default().into_iter();
+        Vec::from_iter(restores.filter_map(|restore| {
+            let attempt = restore.attempt?;
+            let names = Vec::from_iter(restore.path.iter().map(Name::to_string));
+            Some(BackupRestore {
+                path: format!("/{}", names.join("/")),
+                generation: attempt.generation,
+                may_be_running: view.mount_token(attempt.token).is_some(),
+            })
+        }))
     }
 
     /// Describes a job of `view`.
@@ -317,6 +331,7 @@ impl Node {
             recovered_incidents: parts.recovered_incidents(),
             rebalance: has_data.then(|| parts.rebalancer.progress()).flatten(),
             backups: parts.backup_jobs(),
+            restores: parts.unfinished_restores(),
             membership_conflict,
             partitions: health.partitions,
             clock_problems: health.clock_problems,

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
+use quorumfs_api::load::location_and_version;
 use quorumfs_consensus::Observer as _;
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites};
@@ -28,6 +29,7 @@ use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::limits::COMMAND_OPERATIONS_MAX;
 use quorumfs_proto::lock::FileLocks;
+use quorumfs_proto::query::{FILES_ASKED_MAX, FileUser};
 use quorumfs_proto::snapshot::{SnapshotAction, UnfinishedMount};
 use quorumfs_proto::{
     ClientResponse, Command, FsError, InodeNumber, Name, Operation, OperationResult, Query, Refusal, Reply,
@@ -210,8 +212,8 @@ impl LeaderCalls {
         let wanted = self.record_wanted_writes(session, &mut mutation.command, holding);
         debug!(target: "requests", "proposed: no other session has conflicting deferred changes");
         let mut work = leases.begin_work(session);
-        let is_safe = OptionFuture::from(late.as_mut().map(|late| Box::pin(late.is_safe(&self.sessions))));
-        let mut reply = if is_safe.await == Some(false) {
+        let user = OptionFuture::from(late.as_mut().map(|late| Box::pin(late.user(&self.sessions))));
+        let mut reply = if user.await.flatten().is_some() {
             info!(%session, "rejected a late removal, because another mount uses the file or does not respond");
             Box::pin(self.write_path.reject(mutation.request, FsError::Stale)).await
         } else {
@@ -424,6 +426,29 @@ impl LeaderCalls {
         }
     }
 
+    async fn file_user(&self, asker: SessionId, files: &[InodeNumber]) -> Result<Option<FileUser>, Refusal> {
+        self.read_path.barrier().await?;
+        let mut files = files.to_vec();
+        files.retain(|file| !file.is_past() && self.context.view().attributes(*file).is_ok());
+        let inquiry = self.leases.begin_inquiry(&self.context.view(), asker, files);
+        let mut inquiry = inquiry.map_err(Refusal::unavailable)?;
+        let Some((session, file)) = inquiry.user(&self.sessions).await else {
+            return Ok(None);
+        };
+        let record = self
+            .context
+            .view()
+            .session(session)
+            .map_err(Refusal::unavailable)?;
+        let description = record.map(|record| record.description).unwrap_or_default();
+        let location = location_and_version(&description).0.to_string();
+        Ok(Some(FileUser {
+            session,
+            location,
+            file,
+        }))
+    }
+
     async fn query_under_leases(
         &self,
         session: SessionId,
@@ -442,6 +467,10 @@ impl LeaderCalls {
         match query {
             Query::Prefetch(guesses) => {
                 return Box::pin(self.prefetch(session, guesses, token, call, request)).await;
+            }
+            Query::FileUser(files) if token.is_none() && files.len() <= FILES_ASKED_MAX => {
+                let user = Box::pin(self.file_user(session, files)).await?;
+                return Ok((ClientResponse::Reply(Ok(Reply::FileUser(user))), None));
             }
             Query::Attributes { inode } => self.leases.wait_for_late_removal(*inode).await,
             Query::ReadDirectory { inode, .. } if call.is_some() => {

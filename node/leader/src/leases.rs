@@ -241,9 +241,7 @@ impl Leases {
             let state = &mut *self.state.lock();
             state.committing.remove(&(session, number));
             match state.questions.get_mut(&number) {
-                Some(question) if question.session == session => {
-                    question.is_used = Some(!released.is_empty())
-                }
+                Some(question) if question.session == session => question.used = Some(released.to_vec()),
                 _ => state.table.returned(session, number, released),
             }
         }

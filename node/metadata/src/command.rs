@@ -82,6 +82,7 @@ impl LogCommand {
             | LogBody::SetTokenWithOwner { .. }
             | LogBody::SetLimitedToken { .. }
             | LogBody::SetLink { .. }
+            | LogBody::SetRestore { .. }
             | LogBody::SetToken { .. } => false,
         }
     }
@@ -451,6 +452,15 @@ pub enum LogBody {
         id: TokenId,
         /// The link; `None` removes it.
         link: Option<crate::Link>,
+    },
+    /// Records an attempt to restore a path from a backup, or the end of that restore. Fails with
+    /// [`FsError::NoSpace`] if too many are unfinished. From [`level::RESTORES`](crate::level::RESTORES) on.
+    #[display("record a restore")]
+    SetRestore {
+        /// The path of the copy.
+        path: Vec<quorumfs_proto::Name>,
+        /// The attempt; `None` ends the restore.
+        attempt: Option<crate::backups::restores::Attempt>,
     },
 }
 

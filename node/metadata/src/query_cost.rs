@@ -38,6 +38,7 @@ impl View {
             | Query::ReadLink { .. }
             | Query::GetXattr { .. }
             | Query::Locks { .. }
+            | Query::FileUser(_)
             | Query::Quotas { .. }
             | Query::PathLocks { .. }
             | Query::Durability

@@ -73,7 +73,9 @@ impl View {
                 to,
                 extents_max,
             } => self.extents(*inode, *from, *to, *extents_max).map(Reply::Extents),
-            Query::Space | Query::SpaceAdvice | Query::Prefetch(_) => Err(FsError::NotSupported.into()),
+            Query::Space | Query::SpaceAdvice | Query::Prefetch(_) | Query::FileUser(_) => {
+                Err(FsError::NotSupported.into())
+            }
             Query::Locks { inode } => Ok(Reply::Locks(self.locks(*inode)?)),
             Query::Quotas { inode } if inode.is_past() => Ok(Reply::Quotas(Vec::new())),
             Query::Quotas { inode } => {

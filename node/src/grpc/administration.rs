@@ -138,6 +138,9 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
         AdminRequest::SetContactKey(id, key) => {
             commit(parts, LogBody::SetContactKey { id, key }).await?;
         }
+        AdminRequest::SetRestore(path, attempt) => {
+            commit(parts, LogBody::SetRestore { path, attempt }).await?;
+        }
         AdminRequest::SetWebhook(url) => {
             commit(parts, LogBody::SetWebhook(url)).await?;
         }

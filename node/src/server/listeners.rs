@@ -197,7 +197,10 @@ pub async fn serve_http(
         status: Arc::new(move || serde_json::json!(status::status(&for_status, s3_url.clone()))),
         admin: Router::new(),
         purge_obstacle: Arc::new(move || for_purge.parts()?.omissions.purge_obstacle()),
-        backup_facts: Arc::new(move |top| backup_facts(&for_backups, top)),
+        backup_facts: Arc::new(move |top| {
+            let node = for_backups.clone();
+            Box::pin(async move { backup_facts(&node, top).await })
+        }),
         public_buckets: Arc::new(move || {
             let node = for_restores.clone();
             Box::pin(async move { current_public_buckets(&node).await })

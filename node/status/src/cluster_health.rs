@@ -19,7 +19,7 @@ use quorumfs_proto::NodeId;
 use quorumfs_proto::layout::Slot;
 
 pub use self::hardware::Hardware;
-pub use self::problem::Alert;
+pub use self::problem::{Alert, BackupRestore};
 use self::problem::{Finding, Hope, counted};
 use crate::members::{hosts, reports, why_no_report, with_hosts};
 
@@ -63,6 +63,8 @@ pub struct Facts {
     pub recovery_paths: Vec<String>,
     /// The backup jobs.
     pub backups: Vec<BackupJobView>,
+    /// The unfinished restores from backups.
+    pub restores: Vec<BackupRestore>,
     /// The state of the rebalance, if there is file data to move.
     pub rebalance: Option<RebalanceProgress>,
     /// The evidence that this node's peers belong to another cluster, or that two nodes have one identity.
@@ -342,9 +344,11 @@ impl Facts {
             .iter()
             .filter(|job| job.overdue && self.is_informed());
         let corrupt = self.backups.iter().filter(|job| job.is_corrupt());
+        let stopped = self.restores.iter().filter(|restore| !restore.may_be_running);
         overdue
             .map(Finding::BackupOverdue)
             .chain(corrupt.map(Finding::BackupCorrupt))
+            .chain(stopped.map(Finding::RestoreUnfinished))
             .collect()
     }
 
@@ -353,6 +357,8 @@ impl Facts {
         // is healthy.
         let mut notices = Vec::from_iter(self.recovered_files().as_ref().map(Finding::text));
         notices.extend(self.backup_problems().iter().map(Finding::text));
+        let running = self.restores.iter().filter(|restore| restore.may_be_running);
+        notices.extend(running.map(|restore| Finding::RestoreUnfinished(restore).text()));
         notices.extend(self.notices.iter().chain(&self.space_advice).cloned());
         if self.is_pair() {
             notices.push("two nodes cannot tolerate a failure: add a third, which can be a small machine with `--witness`".to_string());

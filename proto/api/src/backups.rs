@@ -88,6 +88,10 @@ pub struct BackupContact {
     pub grpc_addresses: Vec<String>,
     /// The certificates of the CAs, in PEM format; null if the cluster does not use TLS.
     pub certificates: Option<String>,
+    /// The names of the generations that unfinished restores need.
+    #[serde(default)]
+    #[schema(required)]
+    pub needed_generations: Vec<String>,
 }
 
 /// A backup job that has just been added.

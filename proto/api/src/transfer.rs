@@ -84,6 +84,19 @@ pub struct Overview {
     /// Whether the listing has [`Listed::Purged`].
     #[serde(default)]
     pub lists_purged: bool,
+    /// The percent-encoded paths, from the top of the backup, whose restore was unfinished when the snapshot
+    /// was taken.
+    #[serde(default)]
+    pub half_restored: Vec<String>,
+}
+
+/// The present settings of a cluster, with which a restore compares the saved ones.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PresentSettings {
+    /// The ID of the filesystem.
+    pub filesystem: Option<String>,
+    /// The settings, as a backup of the entire filesystem would save them.
+    pub settings: SavedSettings,
 }
 
 /// The settings that a backup saves. Paths are percent-encoded, and begin at the top of the backup.
@@ -96,6 +109,8 @@ pub struct SavedSettings {
     pub exclusions: Vec<String>,
     /// The public S3 buckets.
     pub public_buckets: Vec<String>,
+    /// Whether a public bucket contains the top of the backup.
+    pub is_in_public_bucket: bool,
     /// The schedule of snapshots; only in a backup of the entire filesystem.
     pub schedule: Option<ScheduleView>,
     /// The settings of snapshots; only in a backup of the entire filesystem.

@@ -297,7 +297,7 @@ fn verdict_on(problem: &health::Problem) -> Option<CheckResult> {
     match problem.code.as_str() {
         "membership_conflict" | "removed" => Some(Problem),
         // Their text may quote the error of a backup job.
-        "backup_overdue" | "backup_corrupt" => None,
+        "backup_overdue" | "backup_corrupt" | "restore_unfinished" => None,
         _ if problem.text.contains(health::OTHER_CLUSTER) => Some(Problem),
         code => (code == "starting" || problem.disk.is_some()).then_some(Notice),
     }

@@ -7,12 +7,13 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 
 use quorumfs_metadata::backups::JobChange;
+use quorumfs_metadata::backups::restores::Attempt;
 use quorumfs_metadata::identities::{Credentials, Identities, Provenance};
 use quorumfs_metadata::machines::Held;
 use quorumfs_metadata::{MountToken, Token, TokenId};
 use quorumfs_proto::layout::Slot;
 use quorumfs_proto::scope::Owner;
-use quorumfs_proto::{FsError, Machine, Refusal, SessionId, Sha256};
+use quorumfs_proto::{FsError, Machine, Name, Refusal, SessionId, Sha256};
 use quorumfs_wire::AdminReply;
 use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
@@ -109,6 +110,8 @@ pub enum AdminRequest {
     SetLimitedToken(TokenId, Token),
     /// Creates or removes a share link, given its issuer and its ID.
     SetLink(TokenId, TokenId, Option<quorumfs_metadata::Link>),
+    /// Records an attempt to restore a path from a backup, or with `None` the end of that restore.
+    SetRestore(Vec<Name>, Option<Attempt>),
 }
 
 impl AdminRequest {

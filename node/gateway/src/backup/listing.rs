@@ -13,17 +13,17 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use quorumfs_api::errors;
-use quorumfs_api::snapshots::ScheduleView;
-use quorumfs_api::transfer::{Listed, Overview, SavedQuota, SavedSettings, frame};
-use quorumfs_proto::{FileKind, InodeNumber, Name, Query};
+use quorumfs_api::transfer::{Listed, Overview, frame};
+use quorumfs_proto::{FileKind, Name};
 
+use super::settings::{encoded, facts_of, settings_of};
 use super::source::{Source, respond, version_of};
 use crate::files::access::Caller;
 use crate::files::budget::{ENTRY_BYTES, Purpose, Reservation};
 use crate::files::entries::{Entries, STREAMED_LISTING_BYTES, StreamedPages};
 use crate::files::error::ApiError;
 use crate::files::omitted::Omitted;
-use crate::files::path::{display, encode_path, joined};
+use crate::files::path::{display, joined};
 
 /// Lists a snapshot for a backup, in a binary format.
 #[utoipa::path(
@@ -53,44 +53,21 @@ pub(crate) async fn list_for_backup(caller: Caller, uri: Uri) -> Result<Response
 
 async fn overview(source: &Source) -> Result<Overview, ApiError> {
     let access = &source.access;
-    let home = Arc::clone(&source.access.caller.rights.home);
-    let read_facts = Arc::clone(&access.caller.service.node.backup_facts);
+    let home = &*access.caller.rights.home;
     let top = source.top.inode.in_present();
-    let facts = quorumfs_runtime::blocking(move || read_facts(top)).await;
-    let facts = facts.ok().flatten();
-    let facts = facts.ok_or_else(|| ApiError::unavailable("this node cannot read its metadata"))?;
-    let encoded = |path: &[Name]| encode_path(&joined(path));
-    let quotas = facts.quotas.iter().map(|(path, limits)| SavedQuota {
-        path: encoded(path),
-        bytes: limits.bytes,
-        inodes: limits.inodes,
+    let facts = facts_of(access, top).await?;
+    let restores = facts.restores.iter();
+    let unfinished = restores.filter(|(_, snapshots)| snapshots.contains(&source.snapshot.id));
+    let half_restored = unfinished.filter_map(|(path, _)| {
+        let below = path.strip_prefix(home).map(encoded);
+        below.or_else(|| home.starts_with(path).then(String::new))
     });
-    let buckets = facts.public_buckets.iter();
-    let in_force = Omitted::of(access, None).await?;
-    let own = in_force.is_excluded(top).then(Vec::new);
-    let exclusions = own.into_iter().chain(in_force.excluded_below(top));
-    let mut settings = SavedSettings {
-        quotas: quotas.collect(),
-        exclusions: exclusions.map(|path| encode_path(&path)).collect(),
-        public_buckets: Vec::from_iter(buckets.filter_map(|path| path.strip_prefix(&*home).map(encoded))),
-        ..SavedSettings::default()
-    };
-    if top == InodeNumber::ROOT {
-        let schedule = access.query(Query::snapshots()).await?.schedule;
-        settings.schedule = Some(ScheduleView {
-            minutes: schedule.minutes,
-            hours: schedule.hours,
-            days: schedule.days,
-            time_zone: schedule.time_zone,
-        });
-        let details = access.query(Query::snapshot_details()).await?;
-        settings.snapshots = Some(details.settings.into());
-    }
     Ok(Overview {
         snapshot: (&source.snapshot).into(),
+        directory: display(&joined(home)),
+        half_restored: half_restored.collect(),
+        settings: settings_of(access, top, &facts).await?,
         filesystem: facts.filesystem_id,
-        directory: display(&joined(&home)),
-        settings,
         lists_purged: true,
     })
 }

@@ -37,6 +37,7 @@ use tar::{Builder, EntryType, Header};
 use super::layout::Layout;
 use super::object_metadata;
 use super::origins::Origins;
+use super::settings::facts_of;
 use super::source::since_in;
 use crate::connections::monitored_body;
 use crate::files::access::{Access, Caller};
@@ -197,8 +198,7 @@ impl Sender {
             let excluded = Vec::from_iter(self.omitted.sent.excluded_below(InodeNumber::ROOT).take(EXCLUDED_MAX).map(|path| display(&path)));
             let sent = SnapshotView::from(&snapshot);
             let base = since.as_ref().map(SnapshotView::from);
-            let read_facts = Arc::clone(&self.access.caller.service.node.backup_facts);
-            let filesystem = quorumfs_runtime::blocking(move || read_facts(InodeNumber::ROOT)?.filesystem_id).await?;
+            let filesystem = facts_of(&self.access, InodeNumber::ROOT).await?.filesystem_id;
             let about = json!({"format": format, "filesystem": filesystem, "snapshot": sent, "since": base, "excluded": excluded});
             yield note("snapshot.json", about.to_string().as_bytes())?;
             let before = match &since {

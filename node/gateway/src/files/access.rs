@@ -26,6 +26,7 @@ use quorumfs_client::Client;
 use quorumfs_flow::Activity;
 use quorumfs_fs::interrupt::run_interrupted;
 use quorumfs_fs::{Filesystem, Handle, Pending};
+use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::query::TypedQuery;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, XattrName, level};
 use quorumfs_runtime::ToEnd;
@@ -143,6 +144,13 @@ impl Access {
             .service
             .memory
             .empty(purpose, Some(&self.caller.progress))
+    }
+
+    /// Returns this access for a call before which the leader may have to evict an unresponsive mount.
+    fn outlasting_eviction(&self) -> Access {
+        let mut access = self.clone();
+        access.timeout += Duration::from_secs((*WriteBackSettings::EVICTION_S.end()).into());
+        access
     }
 
     /// Runs `call` with the request's timeout. A call may have to wait for buffered writes, so the timeout

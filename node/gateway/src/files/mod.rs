@@ -110,6 +110,11 @@ pub struct BackupFacts {
     pub quotas: Vec<(Vec<Name>, QuotaLimits)>,
     /// The paths of all public buckets.
     pub public_buckets: Vec<Vec<Name>>,
+    /// The paths of the restores from backups, each with the snapshots in which it is unfinished.
+    pub restores: Vec<(
+        Vec<Name>,
+        std::ops::RangeInclusive<quorumfs_proto::snapshot::SnapshotId>,
+    )>,
 }
 
 /// The dependencies of the REST API.
@@ -123,8 +128,8 @@ pub struct RestState {
     pub admin: Router,
     /// Returns why the latest purge cannot be finished, if this node knows.
     pub purge_obstacle: Arc<dyn Fn() -> Option<String> + Send + Sync>,
-    /// Returns the facts for a backup of a directory, if this node can read them. It blocks.
-    pub backup_facts: Arc<dyn Fn(InodeNumber) -> Option<BackupFacts> + Send + Sync>,
+    /// Returns the facts for a backup of a directory after all committed changes, if this node can read them.
+    pub backup_facts: Arc<dyn Fn(InodeNumber) -> BoxFuture<'static, Option<BackupFacts>> + Send + Sync>,
     /// Returns the feature level of the cluster, as far as this node has applied it.
     pub feature_level: Arc<dyn Fn() -> u32 + Send + Sync>,
     /// Returns the public buckets.

@@ -114,7 +114,7 @@ impl FilePath {
 }
 
 /// Parses a path in a URL, which is empty for the root.
-pub(crate) fn decode_names(encoded: &str) -> Result<Vec<Name>, ApiError> {
+pub fn decode_names(encoded: &str) -> Result<Vec<Name>, ApiError> {
     // WebDAV directory URLs end in a slash.
     match encoded.strip_suffix('/').unwrap_or(encoded) {
         "" => Ok(Vec::new()),

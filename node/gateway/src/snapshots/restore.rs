@@ -18,7 +18,7 @@ use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 use self::protection::Protection;
 use self::rebuild::{Rebuild, RestoreCommands};
 use self::spared::Spared;
-use self::survey::{Preview, QuotaForecast, Survey};
+use self::survey::{Preflight, Preview, Survey};
 use super::catalog::{no_snapshot, snapshot_name};
 use super::versions::{in_no_snapshot, is_same_version};
 use crate::files::access::{Access, Caller, fs_result};
@@ -49,7 +49,7 @@ use crate::files::{MountCertificate, Unprivileged};
         (status = 200, description = "The result of the restore or dry run", body = Restored),
         errors::InvalidRequest,
         (status = 404, description = "No matching snapshot contains the path"),
-        (status = 409, description = "The destination conflicts with an existing entry or has uncommitted changes, or a version must be specified"),
+        (status = 409, description = "The destination conflicts with an existing entry, has uncommitted changes or a file that is in use, or a version must be specified"),
         (status = 423, description = "The path is locked by a WebDAV client"),
         errors::NoQuorum,
         (status = 507, description = "There is no space, or a quota is exceeded"),
@@ -287,11 +287,10 @@ async fn run(
     }
     let mut survey = Survey::default();
     if top.other.is_some() {
-        let mut forecast = QuotaForecast::default();
-        survey = Survey::of(&access, &rebuild.spared, parent, to, &top, &mut forecast)
-            .await
-            .map_err(stopped)?;
-        rebuild.commands.overdraws_quotas = forecast.may_overdraw_quotas(&survey);
+        let mut preflight = Preflight::default();
+        survey = Survey::of(&access, &rebuild.spared, parent, to, &top, &mut preflight).await?;
+        preflight.ask(&access).await?;
+        rebuild.commands.overdraws_quotas = preflight.quotas.may_overdraw_quotas(&survey);
     }
     rebuild.linked = survey.kept_links.into();
     if let Some(top) = rebuild.name(parent, top).await.map_err(stopped)? {

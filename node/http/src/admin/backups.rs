@@ -63,12 +63,15 @@ async fn contact(parts: &Components, name: &str) -> Result<BackupContact, ApiErr
     let view = confirmed_view(parts).await?;
     let members = parts.context.consensus.members();
     let certificates = parts.context.transport.certificates();
+    let restores = view.restores().map_err(|fault| refusal(fault.into()))?;
+    let attempts = restores.into_iter().filter_map(|restore| restore.attempt);
     Ok(BackupContact {
         job: parts.describe_backup_job(&view, &job_named(&view, name)?.1),
         filesystem: filesystem_id(&view).unwrap_or_default(),
         http_addresses: Vec::from_iter(members.iter().map(|member| member.addresses.http.clone())),
         grpc_addresses: Vec::from_iter(members.iter().map(|member| member.addresses.grpc.clone())),
         certificates: certificates.map(|certificates| certificates.authority_pem()),
+        needed_generations: Vec::from_iter(attempts.map(|attempt| attempt.generation)),
     })
 }
 

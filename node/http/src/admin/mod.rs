@@ -19,6 +19,7 @@ mod metrics;
 mod mounts;
 mod openapi;
 mod provenance;
+mod restores;
 mod shares;
 mod thefts;
 mod tokens;
@@ -93,6 +94,7 @@ fn routes(secret: Option<ClusterSecret>) -> Routes {
         .merge(metrics::routes())
         .merge(mounts::routes())
         .merge(openapi::routes())
+        .merge(restores::routes())
         .merge(shares::routes())
         .merge(thefts::routes())
         .merge(tokens::routes())

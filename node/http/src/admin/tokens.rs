@@ -155,14 +155,19 @@ fn links(view: &View) -> Result<Vec<TokenView>, Failure> {
 
 /// Fails during a rolling upgrade, when the older nodes would grant a new credential more than it has.
 pub(super) async fn require_actors(parts: &Components) -> Result<(), ApiError> {
+    let lack = "would not enforce the limits of this token or link";
+    require_level(parts, level::ACTORS, lack).await
+}
+
+/// Fails during a rolling upgrade, while the cluster is below the level `needed`. `lack` says what an older
+/// release cannot do.
+pub(super) async fn require_level(parts: &Components, needed: u32, lack: &str) -> Result<(), ApiError> {
     // The leader raises the level shortly after the last member of a new or upgraded cluster has started.
     let retry = retry_within(APPLY_TIMEOUT);
-    while confirmed_view(parts).await?.feature_level() < level::ACTORS {
+    while confirmed_view(parts).await?.feature_level() < needed {
         if !retry.again().await {
             return Err(ErrorCode::UpgradeIncomplete
-                .because(
-                    "a node may still run a release that would not enforce the limits of this token or link",
-                )
+                .because(format!("a node may still run a release that {lack}"))
                 .hint("start and upgrade all nodes first; `quorumfs status` shows their versions"));
         }
     }

@@ -96,7 +96,7 @@ pub(super) fn requirement_of(
         "snapshots" | "snapshot-exclusions" | "snapshot-purge" | "scopes" => {
             Requirement::AllFiles(scope(TokenScope::Admin))
         }
-        "tokens" | "invitations" | "certificates" | "thefts" | "machines" | "webhook" => {
+        "tokens" | "invitations" | "certificates" | "thefts" | "machines" | "restores" | "webhook" => {
             Requirement::Cluster(TokenScope::Admin)
         }
         _ => Requirement::Cluster(scope(TokenScope::Admin)),

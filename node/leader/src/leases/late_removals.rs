@@ -1,5 +1,5 @@
-//! Asks the other mounts before a late removal or replacement takes the last name or the content of a file
-//! that they may be writing to.
+//! Asks the other mounts before a late removal, a late replacement or a restore takes the last name or the
+//! content of a file that they may be writing to.
 //!
 //! The cluster knows neither which files are open nor what mounts have buffered, so the content version alone
 //! would let the removal destroy data whose `fsync` then succeeds.
@@ -12,6 +12,7 @@
 //! asked queries the file's attributes at its next open, and that query waits until the command has been
 //! applied or rejected.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use quorumfs_metadata::{Failure, View};
@@ -29,8 +30,8 @@ const REPEAT_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(super) struct Question {
     pub(super) session: SessionId,
-    /// Whether the mount uses one of the files, once it has answered.
-    pub(super) is_used: Option<bool>,
+    /// The files that the mount uses, once it has answered.
+    pub(super) used: Option<Vec<InodeNumber>>,
 }
 
 /// A late removal, from the questions until the decision. Queries of its files wait until it is dropped.
@@ -39,8 +40,8 @@ pub struct LateRemoval<'a> {
     files: Vec<InodeNumber>,
     /// The mounts to ask, each with the files that it can reach.
     others: Vec<(SessionId, Vec<InodeNumber>)>,
-    /// The sessions that may hold locks on the files.
-    lockers: Vec<SessionId>,
+    /// The sessions that may hold locks on the files, each with such a file.
+    lockers: HashMap<SessionId, InodeNumber>,
     /// How long the mounts have to answer.
     patience: Duration,
     /// The numbers of the questions.
@@ -60,6 +61,16 @@ impl Leases {
         if files.is_empty() {
             return Ok(None);
         }
+        self.begin_inquiry(view, session, files).map(Some)
+    }
+
+    /// Begins to ask the mounts other than `session` about `files`.
+    pub fn begin_inquiry(
+        &self,
+        view: &View,
+        session: SessionId,
+        files: Vec<InodeNumber>,
+    ) -> Result<LateRemoval<'_>, Failure> {
         let mut others = Vec::new();
         for other in living_mounts(view)?.into_iter().filter(|other| *other != session) {
             let mut reachable = Vec::new();
@@ -70,22 +81,23 @@ impl Leases {
             }
             others.extend((!reachable.is_empty()).then_some((other, reachable)));
         }
-        let mut lockers = Vec::new();
+        let mut lockers = HashMap::new();
         for &file in &files {
             let locks = view.locks(file)?;
-            lockers.extend(locks.held.iter().map(|lock| lock.session).chain(locks.decider));
+            let sessions = locks.held.iter().map(|lock| lock.session).chain(locks.decider);
+            lockers.extend(sessions.map(|session| (session, file)));
         }
         // The margin lets the eviction of a mount that has just fallen silent take effect.
         let patience = Duration::from_secs(view.write_back()?.eviction_s.into()) + COMMIT_TIME_MAX;
         self.state.lock().removing.extend(&files);
-        Ok(Some(LateRemoval {
+        Ok(LateRemoval {
             leases: self,
             files,
             others,
             lockers,
             patience,
             numbers: Vec::new(),
-        }))
+        })
     }
 
     /// Waits until no late removal of `inode` is being decided.
@@ -97,57 +109,62 @@ impl Leases {
 }
 
 impl LateRemoval<'_> {
-    /// Returns whether every other mount is absent, or has confirmed in time that it does not use the files.
-    pub async fn is_safe(&mut self, sessions: &SessionTracker) -> bool {
+    /// Returns a mount that uses one of the files, with that file, or one that has not answered in time.
+    /// Returns `None` if every other mount is absent, or has confirmed that it uses none.
+    pub async fn user(&mut self, sessions: &SessionTracker) -> Option<(SessionId, Option<InodeNumber>)> {
         let leases = self.leases;
         let mut requests = Vec::new();
         for &(session, _) in &self.others {
             let state = &mut *leases.state.lock();
             let request = state.table.unrecorded_request_to_commit();
-            let is_used = None;
             state
                 .questions
-                .insert(request.number, Question { session, is_used });
+                .insert(request.number, Question { session, used: None });
             self.numbers.push(request.number);
             requests.push(request);
         }
-        let answer = |&Question { session, is_used }: &Question| {
-            is_used.or_else(|| {
-                sessions
-                    .presence
-                    .is_absent(session)
-                    .then(|| self.lockers.contains(&session))
-            })
-        };
-        let verdict = |state: &State| {
-            let answers = || self.numbers.iter().map(|number| answer(&state.questions[number]));
-            if answers().any(|is_used| is_used == Some(true)) {
-                return Some(false);
-            }
-            answers().all(|is_used| is_used.is_some()).then_some(true)
-        };
+        let is_open = |state: &State| matches!(self.obstacle(state, sessions), Some((_, None)));
         let deadline = leases.now() + self.patience;
         loop {
             for (request, (session, files)) in requests.iter().zip(&self.others) {
                 let has_ended = sessions.has_ended(*session);
                 let state = &mut *leases.state.lock();
                 if has_ended && let Some(question) = state.questions.get_mut(&request.number) {
-                    question.is_used.get_or_insert(false);
+                    question.used.get_or_insert_default();
                 }
-                if state.questions[&request.number].is_used.is_none() {
+                if state.questions[&request.number].used.is_none() {
                     let occasion = Occasion::LateRemoval(files.clone());
                     state.tell(*session, Notice::Request(request.clone(), occasion));
                 }
             }
             let until = leases.now() + REPEAT_INTERVAL;
             leases
-                .wait(|state| (verdict(state).is_none() && leases.now() < until).then_some(until))
+                .wait(|state| (is_open(state) && leases.now() < until).then_some(until))
                 .await;
-            let verdict = verdict(&leases.state.lock());
-            if verdict.is_some() || leases.now() >= deadline {
-                return verdict == Some(true);
+            let obstacle = self.obstacle(&leases.state.lock(), sessions);
+            if !matches!(obstacle, Some((_, None))) || leases.now() >= deadline {
+                return obstacle;
             }
         }
+    }
+
+    /// Returns a mount that is known to use a file, or else one whose answer is missing.
+    fn obstacle(&self, state: &State, sessions: &SessionTracker) -> Option<(SessionId, Option<InodeNumber>)> {
+        let mut silent = None;
+        for Question { session, used } in self.numbers.iter().map(|number| &state.questions[number]) {
+            let file = match used {
+                Some(files) => files.first(),
+                None if sessions.presence.is_absent(*session) => self.lockers.get(session),
+                None => {
+                    silent = Some((*session, None));
+                    None
+                }
+            };
+            if let Some(file) = file {
+                return Some((*session, Some(*file)));
+            }
+        }
+        silent
     }
 }
 

@@ -188,7 +188,7 @@ impl OperationKind {
             }
             Query::Past(_) => OperationKind::Versions,
             Query::Space | Query::SpaceAdvice | Query::Quotas { .. } => OperationKind::Space,
-            Query::Locks { .. } | Query::PathLocks { .. } => OperationKind::GetLocks,
+            Query::Locks { .. } | Query::PathLocks { .. } | Query::FileUser(_) => OperationKind::GetLocks,
         }
     }
 }

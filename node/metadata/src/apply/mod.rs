@@ -187,6 +187,7 @@ impl RowWriter {
             LogBody::SetContactKey { id, key } => self.set_contact_key(*id, key)?,
             LogBody::SetWebhook(url) => self.set_webhook(url.as_ref())?,
             LogBody::ChangeBackupJob { id, change } => self.change_backup_job(*id, change)?,
+            LogBody::SetRestore { path, attempt } => self.set_restore(path, attempt.as_ref())?,
             LogBody::ObserveTime { reading, state } => self.observe_time(*reading, state),
             LogBody::SetTimeBack => {
                 if self.summary.feature_level >= level::SPACE {

@@ -4,6 +4,7 @@
 
 mod apply;
 mod queries;
+pub mod restores;
 pub(crate) mod state;
 mod tables;
 

@@ -62,7 +62,7 @@ macro_rules! single_layout {
 }
 
 single_layout! {
-    crate::backups::Job, crate::Link,
+    crate::backups::Job, Vec<crate::backups::restores::Restore>, crate::Link,
     crate::identities::Identities, crate::identities::Credentials, crate::identities::Provenance,
     Vec<crate::lineage::TermStart>,
     crate::sessions::mounts::AbsentMount,

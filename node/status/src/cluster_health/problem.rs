@@ -14,6 +14,7 @@ use quorumfs_node_cluster::replication::report::MemberReport;
 use quorumfs_node_cluster::replication::rpc::without_errno;
 use quorumfs_node_storage::{DiskState, DiskStatus};
 use quorumfs_proto::layout::Slot;
+use quorumfs_text::{option, printable};
 use quorumfs_wire as wire;
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +48,17 @@ impl Alert {
             is_severe: self.is_severe,
         }
     }
+}
+
+/// A restore from a backup that is unfinished.
+#[derive(Clone, Debug)]
+pub struct BackupRestore {
+    /// The path of the copy, with a leading slash.
+    pub path: String,
+    /// The name of the generation.
+    pub generation: String,
+    /// Whether an attempt is running, or was killed only minutes ago.
+    pub may_be_running: bool,
 }
 
 /// Where lost chunks may still be.
@@ -115,6 +127,7 @@ pub(super) enum Finding<'a> {
     },
     BackupOverdue(&'a BackupJobView),
     BackupCorrupt(&'a BackupJobView),
+    RestoreUnfinished(&'a BackupRestore),
 }
 
 impl Finding<'_> {
@@ -134,6 +147,7 @@ impl Finding<'_> {
             (Finding::BackupOverdue(job) | Finding::BackupCorrupt(job), ..) => {
                 format!("{topic} {}", job.name)
             }
+            (Finding::RestoreUnfinished(restore), ..) => format!("{topic} {}", restore.path),
             (_, Some(slot), Some(disk)) => format!("node {slot} {topic} {disk}"),
             (_, Some(slot), None) => format!("node {slot} {topic}"),
             (_, None, _) => topic.to_string(),
@@ -185,6 +199,7 @@ impl Finding<'_> {
             Finding::RecoveredFiles { .. } => ("recovered_files", "recovered files", None),
             Finding::BackupOverdue(_) => ("backup_overdue", "backup", None),
             Finding::BackupCorrupt(_) => ("backup_corrupt", "corrupt backup", None),
+            Finding::RestoreUnfinished(_) => ("restore_unfinished", "restore", None),
         }
     }
 
@@ -305,6 +320,13 @@ impl Finding<'_> {
                 "the backup {name} has corrupt generations, which `quorumfs backup list {name}` on its machine shows; check or \
                  replace the disk, then delete them with `quorumfs backup prune`, or keep them with `quorumfs backup verify \
                  {name} --acknowledge`"
+            ),
+            Finding::RestoreUnfinished(BackupRestore { path, generation, .. }) => format!(
+                "the restore of {} from the generation {} is unfinished: unless it is still running, repeat its command, or give \
+                 it up with `quorumfs backup restore --abandon {}`",
+                printable(path),
+                printable(generation),
+                option("--to", path)
             ),
             Finding::RecoveredFiles { incidents, paths } => format!(
                 "recovered files need attention: the cluster has files from {} in which a mount could not commit its changes, in \

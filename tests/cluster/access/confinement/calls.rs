@@ -424,6 +424,7 @@ pub fn forbidden_reads(tree: Tree) -> Vec<Query> {
         .map(Query::Past)
         .chain([Query::ListKeys(keys()), Query::ListKeysFor(keys(), reader)])
         .chain([Query::PathLocks { path: path() }, Query::SpaceAdvice])
+        .chain([Query::FileUser(vec![tree.root])])
         .chain([Query::Object {
             from: tree.root,
             path: path(),

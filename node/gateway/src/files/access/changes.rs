@@ -4,7 +4,6 @@
 //! conditions of that decision.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -12,7 +11,7 @@ use quorumfs_client::{Client, without_time_limit};
 use quorumfs_fs::interrupt::interruptible;
 use quorumfs_fs::{Destination, Detached, Handle, NewFile, Transfer, WritePosition};
 use quorumfs_proto::command::{IfExists, NewInode, NewKind, Privileges, Target, XattrMode};
-use quorumfs_proto::durability::{RECOVERY_DIRECTORY, WriteBackSettings};
+use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotAction, SnapshotKind, UnfinishedMount};
@@ -365,11 +364,11 @@ impl Access {
                 .await?;
         }
         let creates = matches!(action, SnapshotAction::Create(..));
-        let mut access = self.clone();
-        if creates {
-            // The leader may have to evict an unresponsive mount first.
-            access.timeout += Duration::from_secs((*WriteBackSettings::EVICTION_S.end()).into());
-        }
+        let access = if creates {
+            self.outlasting_eviction()
+        } else {
+            self.clone()
+        };
         let changed = access.change(|filesystem| async move {
             let change = filesystem.snapshots().administer_reporting(action);
             if creates {

@@ -8,6 +8,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use quorumfs_client::without_time_limit;
 use quorumfs_fs::readahead::ReadaheadLimits;
 use quorumfs_fs::{FreeSpace, OpenFlags};
 use quorumfs_proto::key_listing::{KeyPage, KeyQuery, KeyReader};
@@ -18,11 +19,12 @@ use quorumfs_proto::query::{DirectoryPage, EntryDetail, PastQuery, TypedQuery};
 use quorumfs_proto::quota::Quota;
 use quorumfs_proto::snapshot::{DeletedEntries, Version};
 use quorumfs_proto::{
-    Acl, Attributes, FileKind, FsError, InodeNumber, Name, Query, SymlinkTarget, XattrName,
+    Acl, Attributes, FileKind, FsError, InodeNumber, Name, Query, SymlinkTarget, XattrName, level,
 };
+use quorumfs_text::printable;
 
 use super::{Access, OpenFile, Xattrs, if_exists, if_present, if_visible};
-use crate::files::error::{ApiError, CallError};
+use crate::files::error::{ApiError, CallError, ErrorCode};
 use crate::files::rights::Actor;
 
 impl Access {
@@ -53,6 +55,7 @@ impl Access {
             | Query::Locks { .. }
             | Query::PathLocks { .. }
             | Query::Prefetch(_)
+            | Query::FileUser(_)
             | Query::Past(PastQuery::Versions { .. } | PastQuery::Deleted(_) | PastQuery::Purge(_)) => {
                 if self.caller.rights.is_restricted() {
                     return Err(self.denial());
@@ -60,6 +63,33 @@ impl Access {
             }
         }
         self.ask(query).await
+    }
+
+    /// Fails if a mount has one of `files` locked or open for writing. Each has its path, for the message.
+    pub(crate) async fn require_unused(&self, files: &[(InodeNumber, String)]) -> Result<(), ApiError> {
+        if files.is_empty() || (self.caller.service.node.feature_level)() < level::RESTORES {
+            return Ok(());
+        }
+        let query = Query::file_user(Vec::from_iter(files.iter().map(|(inode, _)| *inode)));
+        let patient = self.outlasting_eviction();
+        let asked = patient
+            .call(|filesystem| async move { without_time_limit(filesystem.metadata().ask(query)).await });
+        let Some(user) = asked.await? else {
+            return Ok(());
+        };
+        let mut hint = "stop the application that uses the files, and repeat the restore".to_string();
+        let mut mount = "a mount".to_string();
+        if !self.caller.rights.is_restricted() {
+            mount = format!("the mount on {}", printable(&user.location));
+            hint += &format!("; `quorumfs mounts fence {}` shuts that mount out", user.session);
+        }
+        let message = match files.iter().find(|(inode, _)| Some(*inode) == user.file) {
+            Some((_, path)) => format!("{mount} has '/{}' locked or open for writing", printable(path)),
+            None => format!("{mount} does not tell whether it uses the files"),
+        };
+        Err(ErrorCode::FileInUse
+            .because(format!("{message}, so nothing was restored"))
+            .hint(hint))
     }
 
     /// Looks up `name` in `parent`, which is `depth` names away from the root, or with `None` somewhere in

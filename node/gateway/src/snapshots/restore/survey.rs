@@ -7,12 +7,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use quorumfs_api::snapshots::{RestoreAction, RestoreChange};
+use quorumfs_proto::query::FILES_ASKED_MAX;
 use quorumfs_proto::quota::{Quota, QuotaUse};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Query};
 
 use super::spared::Spared;
 use crate::files::access::Access;
-use crate::files::error::CallError;
+use crate::files::error::{ApiError, CallError};
 use crate::files::pairs::{Comparison, Pair, is_hard_linked};
 use crate::files::path::{child_path, display, joined};
 use crate::files::walk::Descendants;
@@ -22,6 +23,8 @@ const CHANGES_MAX: usize = 1000;
 
 /// Adds up the changes that a survey finds.
 pub(super) trait Tally {
+    type Error: From<CallError>;
+
     /// Counts an entry that would be added, replaced or removed with everything below it. It is at `path`, in
     /// the live directory `parent`. The entries of one directory arrive consecutively.
     async fn add(
@@ -30,7 +33,7 @@ pub(super) trait Tally {
         parent: InodeNumber,
         path: &[u8],
         pair: &Pair,
-    ) -> Result<(), CallError>;
+    ) -> Result<(), Self::Error>;
 }
 
 /// The differences between a live tree and its state in a snapshot.
@@ -47,14 +50,14 @@ pub(super) struct Survey {
 impl Survey {
     /// Compares the two states of `top`, which is at `path` in the directory `parent`, and everything below
     /// it.
-    pub(super) async fn of(
+    pub(super) async fn of<T: Tally>(
         access: &Access,
         spared: &Spared,
         parent: InodeNumber,
         path: &[Name],
         top: &Pair,
-        tally: &mut impl Tally,
-    ) -> Result<Survey, CallError> {
+        tally: &mut T,
+    ) -> Result<Survey, T::Error> {
         let mut survey = Survey::default();
         let mut comparison = Comparison::default();
         if let Some((wanted, present)) = top.directories() {
@@ -135,14 +138,56 @@ impl Forecast {
     }
 }
 
-impl Tally for QuotaForecast {
+/// Checks that no mount uses a file that the restore would replace or remove, and forecasts the quotas.
+#[derive(Default)]
+pub(super) struct Preflight {
+    pub(super) quotas: QuotaForecast,
+    /// The files that the mounts have yet to be asked about, with their paths.
+    unasked: Vec<(InodeNumber, String)>,
+}
+
+impl Preflight {
+    async fn note(&mut self, access: &Access, path: &[u8], entry: &Attributes) -> Result<(), ApiError> {
+        if entry.kind == FileKind::File {
+            self.unasked.push((entry.inode, display(path)));
+        }
+        if self.unasked.len() == FILES_ASKED_MAX {
+            self.ask(access).await?;
+        }
+        Ok(())
+    }
+
+    /// Asks the mounts about the files that were found since the last call.
+    pub(super) async fn ask(&mut self, access: &Access) -> Result<(), ApiError> {
+        access.require_unused(&std::mem::take(&mut self.unasked)).await
+    }
+}
+
+impl Tally for Preflight {
+    type Error = ApiError;
+
     async fn add(
         &mut self,
         access: &Access,
         parent: InodeNumber,
-        _: &[u8],
+        path: &[u8],
         pair: &Pair,
-    ) -> Result<(), CallError> {
+    ) -> Result<(), ApiError> {
+        if let Some(present) = &pair.other {
+            self.note(access, path, present).await?;
+            if present.kind == FileKind::Directory {
+                let mut below = Descendants::of(vec![(path.to_vec(), present.inode)]);
+                while let Some(entry) = below.next(access).await? {
+                    self.note(access, &entry.path, &entry.attributes).await?;
+                }
+            }
+        }
+        Ok(self.quotas.add(access, parent, pair).await?)
+    }
+}
+
+impl QuotaForecast {
+    async fn add(&mut self, access: &Access, parent: InodeNumber, pair: &Pair) -> Result<(), CallError> {
         let quotas = match self.last.take() {
             Some((directory, quotas)) if directory == parent => quotas,
             _ => access.query(Query::quotas(parent)).await?.into(),
@@ -155,9 +200,7 @@ impl Tally for QuotaForecast {
         self.last = Some((parent, quotas));
         Ok(())
     }
-}
 
-impl QuotaForecast {
     /// Whether the restore releases quota usage, and ends within all quotas.
     pub(super) fn may_overdraw_quotas(mut self, survey: &Survey) -> bool {
         for (inode, (bytes, quotas)) in std::mem::take(&mut self.wanted_links) {
@@ -254,6 +297,8 @@ impl Preview {
 }
 
 impl Tally for Preview {
+    type Error = CallError;
+
     async fn add(
         &mut self,
         access: &Access,

@@ -1,0 +1,87 @@
+//! The routes below `/restores/`, which do for a restore from a backup what its mount cannot.
+
+use axum::Json;
+use axum::http::StatusCode;
+use quorumfs_api::errors;
+use quorumfs_api::restores::{ReplacedFiles, RestoredDirectory};
+use quorumfs_api::transfer::PresentSettings;
+use quorumfs_proto::path_lock::PathUse;
+use quorumfs_proto::query::FILES_ASKED_MAX;
+use quorumfs_proto::{InodeNumber, Operation};
+
+use super::settings::{facts_of, settings_of};
+use crate::files::access::Caller;
+use crate::files::conditional::unlocked;
+use crate::files::error::{ApiError, ErrorCode};
+use crate::files::json_body::{ReceivedBody, json_body};
+use crate::files::path::decode_names;
+
+/// Returns the present quotas, exclusions, public buckets and snapshot settings, as a backup saves them.
+#[utoipa::path(
+    get,
+    path = "/restores/settings",
+    tag = "snapshots",
+    responses((status = 200, description = "The settings", body = Object), errors::NoQuorum)
+)]
+pub(crate) async fn present_settings(caller: Caller) -> Result<Json<PresentSettings>, ApiError> {
+    let access = caller.access().await?;
+    let facts = facts_of(&access, InodeNumber::ROOT).await?;
+    Ok(Json(PresentSettings {
+        settings: settings_of(&access, InodeNumber::ROOT, &facts).await?,
+        filesystem: facts.filesystem_id,
+    }))
+}
+
+/// Checks that nobody uses the files that a restore is about to replace or remove.
+#[utoipa::path(
+    post,
+    path = "/restores/replaced-files",
+    tag = "snapshots",
+    request_body = ReplacedFiles,
+    responses(
+        (status = 204, description = "No mount writes or locks them"),
+        errors::InvalidRequest,
+        (status = 409, description = "A mount uses one of them, or does not respond"),
+        (status = 423, description = "The path is locked by a WebDAV client"),
+        errors::NoQuorum,
+    )
+)]
+pub(crate) async fn check_replaced_files(caller: Caller, body: ReceivedBody) -> Result<StatusCode, ApiError> {
+    let example = r#"{"path": "app", "files": [{"inode": 7, "name": "app/db"}]}"#;
+    let request: ReplacedFiles = json_body(body, example)?;
+    if request.files.len() > FILES_ASKED_MAX {
+        return Err(ErrorCode::InvalidParameter.because(format!("specify at most {FILES_ASKED_MAX} files")));
+    }
+    let condition = unlocked(decode_names(&request.path)?, PathUse::Replaces);
+    let access = caller.access().await?;
+    access.apply(vec![condition]).await?;
+    let files = request
+        .files
+        .into_iter()
+        .map(|file| (InodeNumber(file.inode), file.name));
+    access.require_unused(&Vec::from_iter(files)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Gives the mount tokens of a deleted directory its restored copy. Does nothing if it has no such tokens.
+#[utoipa::path(
+    post,
+    path = "/restores/mount-tokens",
+    tag = "snapshots",
+    request_body = RestoredDirectory,
+    responses(
+        (status = 204, description = "Any such tokens have the copy"),
+        errors::InvalidRequest,
+        errors::NoQuorum,
+    )
+)]
+pub(crate) async fn revive_mount_tokens(caller: Caller, body: ReceivedBody) -> Result<StatusCode, ApiError> {
+    let RestoredDirectory { original, copy } = json_body(body, r#"{"original": 7, "copy": 4711}"#)?;
+    let [original, copy] = [original, copy].map(InodeNumber);
+    if original.is_past() || copy.is_past() {
+        return Err(ErrorCode::InvalidParameter.because("specify inodes of the live filesystem"));
+    }
+    let rebind = Operation::RebindScopes(vec![(original, copy)]);
+    caller.access().await?.apply(vec![rebind]).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
