@@ -113,7 +113,7 @@ impl Description {
         Omissions {
             excluded: excluded.collect(),
             paths: skipped.map(relative).collect(),
-            is_exhaustive: false,
+            ..Omissions::default()
         }
     }
 

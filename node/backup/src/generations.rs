@@ -348,15 +348,17 @@ impl Destination {
         Generation::read(&self.dir.join(name))
     }
 
-    /// Returns the generations that `policy` does not keep. The newest complete one always stays.
+    /// Returns the generations that `policy` does not keep. The newest complete one always stays, and so does
+    /// the newest complete one that has nothing half restored.
     pub fn expired(&self, policy: Retention) -> anyhow::Result<Vec<String>> {
         let names = names_in(&self.dir)?;
         let mut times = Vec::new();
-        let mut spared = None;
+        let mut spared = [None; 2];
         for name in &names {
             let found = Generation::read(&self.dir.join(name)).ok();
-            if found.as_ref().is_some_and(|found| found.is_complete) {
-                spared = Some(name);
+            if let Some(found) = found.as_ref().filter(|found| found.is_complete) {
+                let is_unmarked = found.omissions.half_restored.is_empty();
+                spared = [Some(name), if is_unmarked { Some(name) } else { spared[1] }];
             }
             // A description that cannot be read must not cost a generation its place.
             let time = found.and_then(|found| found.time.parse().ok());
@@ -364,16 +366,17 @@ impl Destination {
             times.push(time.into_iter().chain(time_of(name)).min().unwrap_or_default());
         }
         let all = names.iter().zip(policy.keeps(&times));
-        let expired = all.filter(|(name, is_kept)| !is_kept && Some(*name) != spared);
+        let expired = all.filter(|(name, is_kept)| !is_kept && !spared.contains(&Some(*name)));
         Ok(expired.map(|(name, _)| name.clone()).collect())
     }
 
-    /// Removes the generations `names`, except those that are being read. Returns the removed ones.
-    pub fn remove(&self, names: &[String]) -> anyhow::Result<Vec<String>> {
+    /// Removes the generations `names`, except those that are being read or are `needed` by an unfinished
+    /// restore. Returns the removed ones.
+    pub fn remove(&self, names: &[String], needed: &[String]) -> anyhow::Result<Vec<String>> {
         let removing = self.dir.join(REMOVING);
         remove(&removing).or_cannot("remove", &removing)?;
         let mut removed = Vec::new();
-        for name in names {
+        for name in names.iter().filter(|name| !needed.contains(name)) {
             let generation = self.dir.join(name);
             let Some(_lock) = lock(&generation, File::try_lock)? else {
                 continue;
@@ -409,7 +412,9 @@ mod tests {
             keep_weekly: 0,
             keep_monthly: 0,
         };
-        destination.remove(&destination.expired(policy).unwrap()).unwrap()
+        destination
+            .remove(&destination.expired(policy).unwrap(), &[])
+            .unwrap()
     }
 
     #[test]

@@ -32,7 +32,6 @@ mod retention;
 mod reuse;
 mod s3_list;
 pub mod s3_restore;
-mod settings;
 mod side_file;
 mod staging;
 mod stream;
@@ -49,9 +48,11 @@ pub use description::{interrupted, is_plain_backup, last_received};
 pub use generations::{Destination, Generation, find, generations, newest};
 pub use omissions::{Excluded, Omissions};
 pub use pull::{OtherFilesystem, Outcome, Pull, overview, pull_into, url_of};
-pub use restore::{Cluster, Mode, Restore, Restored, restore_into_cluster, restore_locally};
+pub use restore::{
+    Mode, Restore, Restored, abandon_restores, choose, restore_into_cluster, restore_locally,
+    unfinished_restores,
+};
 pub use retention::Retention;
-pub use settings::restore_settings;
 pub use stream::receive;
 pub use unpack::Removal;
 pub use verify::verify;

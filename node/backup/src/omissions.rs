@@ -23,6 +23,14 @@ pub struct Omissions {
     pub paths: Vec<Vec<u8>>,
     /// Whether nothing else was omitted, except sockets.
     pub is_exhaustive: bool,
+    /// The paths whose restore was unfinished when the snapshot was taken.
+    #[serde(
+        default,
+        skip_serializing_if = "Vec::is_empty",
+        serialize_with = "write_paths",
+        deserialize_with = "read_paths"
+    )]
+    pub half_restored: Vec<Vec<u8>>,
 }
 
 /// An excluded directory. It is displayed as a sentence, without a full stop.
@@ -62,6 +70,11 @@ impl fmt::Display for Excluded {
 }
 
 impl Omissions {
+    /// Whether `path` is at or below a path whose restore was unfinished.
+    pub(super) fn is_half_restored(&self, path: &[u8]) -> bool {
+        self.half_restored.iter().any(|top| rest_of(path, top).is_some())
+    }
+
     pub(super) fn add(&mut self, path: &[u8]) {
         if self.paths.len() < PATHS_MAX {
             self.paths.push(path.to_vec());
@@ -120,6 +133,19 @@ pub(super) fn rest_of<'a>(path: &'a [u8], top: &[u8]) -> Option<&'a [u8]> {
         .filter(|rest| top.is_empty() || rest.first().is_none_or(|byte| *byte == b'/'))
 }
 
+/// Whether one of the paths is the other, or is below it.
+pub(super) fn overlaps(one: &[u8], other: &[u8]) -> bool {
+    rest_of(one, other).is_some() || rest_of(other, one).is_some()
+}
+
+pub(super) fn without_slash(path: &[u8]) -> &[u8] {
+    path.strip_prefix(b"/").unwrap_or(path)
+}
+
+pub(super) fn decoded(path: &str) -> Vec<u8> {
+    percent_decode_str(path).collect()
+}
+
 fn encoded(path: &[u8]) -> String {
     const ESCAPED: &percent_encoding::AsciiSet = &CONTROLS.add(b'%');
     percent_encode(path, ESCAPED).to_string()
@@ -134,12 +160,10 @@ fn write_paths<S: Serializer>(paths: &[Vec<u8>], out: S) -> Result<S::Ok, S::Err
 }
 
 fn read_path<'a, D: Deserializer<'a>>(input: D) -> Result<Vec<u8>, D::Error> {
-    Ok(percent_decode_str(&String::deserialize(input)?).collect())
+    Ok(decoded(&String::deserialize(input)?))
 }
 
 fn read_paths<'a, D: Deserializer<'a>>(input: D) -> Result<Vec<Vec<u8>>, D::Error> {
     let texts = Vec::<String>::deserialize(input)?;
-    Ok(Vec::from_iter(
-        texts.iter().map(|text| percent_decode_str(text).collect()),
-    ))
+    Ok(Vec::from_iter(texts.iter().map(|text| decoded(text))))
 }

@@ -35,7 +35,7 @@ use super::install::{self, Installer, NAMED_MAX};
 use super::local::{create_private_dirs, has_own_filesystem, is_disk_full, remove, shown, sync};
 use super::manifest::Backup;
 use super::metadata::MTIME_ERROR_S;
-use super::omissions::{Omissions, plugin_state};
+use super::omissions::{Omissions, decoded, plugin_state};
 use super::records::Writer;
 use super::reuse::Reusable;
 use super::s3_list;
@@ -308,6 +308,8 @@ pub(super) fn run(
         surveyed => surveyed?,
     };
     warn_of(&findings);
+    findings.omissions.half_restored =
+        Vec::from_iter(listing.overview.half_restored.iter().map(|path| decoded(path)));
 
     let since = base.map(|base| format!("?since={}", encoded(base)));
     let fetcher = Fetcher {

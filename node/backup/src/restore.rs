@@ -1,23 +1,29 @@
 //! Restores a generation into a cluster or a local directory.
 //!
-//! 1. [`Source`] selects entries from the manifest.
-//! 2. [`Plan`] compares each with the target, and finds the entries that only the target has.
-//! 3. The plan is compared with the free space, and a cluster takes a snapshot.
-//! 4. [`Writer`] carries out the plan.
+//! 1. [`choose`] finds the generation, and [`Source`] selects entries from its manifest.
+//! 2. [`Plan`] compares each with the target, and finds the entries that only the target has. [`Settings`]
+//!    does the same for a cluster's quotas, exclusions and public buckets.
+//! 3. The plan is checked against the free space and the files in use, and a cluster takes a snapshot.
+//! 4. [`Writer`] writes the entries, the settings are applied, and then the directories get their metadata.
 //!
 //! Invariants:
 //! - Every selected entry ends in exactly one of the [`Counts`].
 //! - In a cluster, an entry is replaced or deleted only if that snapshot has it as it is.
 //! - An entry is private until it has its data and its final permissions, so an interrupted restore can be
 //!   repeated, and opens nothing.
+//! - A cluster has recorded the [`Attempt`] before anything is compared, and until everything is committed.
 
 mod access;
+mod attempt;
+mod choice;
 mod cluster;
 mod plan;
+mod settings;
 mod sharing;
 mod source;
 mod summary;
 mod target;
+mod users;
 mod write;
 
 use std::os::unix::ffi::OsStrExt as _;
@@ -25,29 +31,48 @@ use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 use bytesize::ByteSize;
+use quorumfs_api_client::Node;
 use quorumfs_local::output::complain;
+use quorumfs_local::tree::relative;
 use serde::Serialize;
 
-pub use self::cluster::Cluster;
+use self::attempt::Attempt;
+pub use self::attempt::{abandon_restores, unfinished_restores};
+pub use self::choice::choose;
+use self::cluster::Cluster;
 use self::plan::Plan;
+use self::settings::Settings;
 use self::source::Source;
 use self::target::Target;
 use self::write::Writer;
 use super::generations::Generation;
-use super::local::shown;
-use super::omissions::rest_of;
-use super::settings::Copied;
+use super::local::{below, shown};
+use super::omissions::overlaps;
+use super::s3_restore;
 
 /// The options of a restore.
 pub struct Restore {
     /// The part of the backup to copy, without `..`; empty for all of it.
     pub only: PathBuf,
+    /// The path of the copy in a cluster, without `..`, unless that is the original one.
+    pub to: Option<PathBuf>,
     /// Whether to replace existing entries that differ.
     pub overwrite: bool,
     /// Whether to remove the entries that the generation lacks.
     pub delete: bool,
     /// Whether to write, or only to plan.
     pub mode: Mode,
+}
+
+impl Restore {
+    fn top(&self) -> &[u8] {
+        self.only.as_os_str().as_bytes()
+    }
+
+    fn place_in_cluster(&self, generation: &Generation) -> anyhow::Result<PathBuf> {
+        let original = || relative(&Path::new(&generation.directory).join(&self.only));
+        self.to.clone().map_or_else(original, Ok)
+    }
 }
 
 /// How far a restore goes.
@@ -61,7 +86,7 @@ pub enum Mode {
     Count,
 }
 
-/// What has become of the selected entries, including directories.
+/// What has become of the selected entries, including directories, or of their settings.
 #[derive(Default, Serialize)]
 pub struct Counts {
     /// Written from the backup.
@@ -97,9 +122,12 @@ pub struct Restored {
     pub extra: u64,
     /// The snapshot that has the earlier state of the cluster.
     pub snapshot: Option<String>,
-    /// The place of the copy, for its settings.
-    #[serde(skip)]
-    pub copied: Copied,
+    /// The fates of the quotas, exclusions, public buckets, mount tokens and snapshot settings.
+    pub settings: Counts,
+    /// A sentence about each setting that differs from the backup, and stays.
+    pub kept_settings: Vec<String>,
+    /// Whether the cluster reports the restore as unfinished.
+    pub is_unfinished: bool,
 }
 
 /// Copies `options.only` of `generation` to the local path `to`. The copy is durable when this returns.
@@ -108,47 +136,88 @@ pub fn restore_locally(generation: &Generation, to: &Path, options: &Restore) ->
         !options.delete,
         "--delete works only in a cluster, where a snapshot keeps the deleted files; restore into an empty directory instead"
     );
-    let source = Source::open(generation, options.only.as_os_str().as_bytes())?;
-    run(
-        generation,
-        &source,
-        Target::local(generation, &source, to)?,
-        options,
-    )
+    let source = Source::open(generation, options.top())?;
+    let target = Target::local(generation, &source, to)?;
+    let mut plan = planned(&source, &target, options)?;
+    require_feasible(&plan)?;
+    if options.mode == Mode::Write {
+        let mut writer = Writer::new(&mut plan);
+        writer.write_entries()?;
+        writer.finish_directories();
+        target.sync()?;
+    }
+    Ok(plan.summary())
 }
 
-/// Copies `options.only` of `generation` to the path `to` of `cluster`. The caller must commit the mount.
+/// Copies `options.only` of `generation` into the cluster of `node`, through a mount below the private
+/// directory `state`. The copy is committed when this returns.
 pub fn restore_into_cluster(
     generation: &Generation,
-    cluster: &Cluster,
-    to: &Path,
+    node: &Node,
+    state: &Path,
     options: &Restore,
 ) -> anyhow::Result<Restored> {
-    let source = Source::open(generation, options.only.as_os_str().as_bytes())?;
+    let source = Source::open(generation, options.top())?;
     ensure!(
         !options.delete
             || (generation.is_complete && source.has_manifest && generation.omissions.is_exhaustive),
         "--delete needs a complete generation with an intact manifest and a list of all that it omits, which earlier releases \
          did not record; choose another generation, or restore without --delete"
     );
-    run(
-        generation,
-        &source,
-        Target::in_cluster(generation, &source, cluster, to)?,
-        options,
-    )
+    let mut cluster = Cluster::mount(node, state)?;
+    let target = Target::in_cluster(&source, &cluster, &options.place_in_cluster(generation)?)?;
+    let mut attempt = Attempt::begin(node, &cluster, &source, &target.to, options.mode)?;
+    let mut plan = planned(&source, &target, options)?;
+    let mut settings = Settings::plan(&cluster, &plan, &attempt)?;
+    require_feasible(&plan)?;
+    if options.mode != Mode::Write {
+        return Ok(settings.added_to(plan.summary()));
+    }
+    let snapshot = if plan.changes_anything() {
+        target.save(plan.replaces_anything())?
+    } else {
+        None
+    };
+    attempt.begin_writing();
+    let mut writer = Writer::new(&mut plan);
+    writer.write_entries()?;
+    // Here no quota can reject a file any more, and the new directories are still recognizable.
+    let owed = settings.apply(writer.plan, &attempt);
+    attempt.owe(owed)?;
+    writer.finish_directories();
+    let mut restored = settings.added_to(Restored {
+        snapshot,
+        ..plan.summary()
+    });
+    restored.is_unfinished = restored.entries.failed + restored.settings.failed + plan.faults > 0;
+
+    let absolute = |path: &Vec<u8>| below(Path::new("/"), path);
+    let to = absolute(&target.to);
+    let skipped = Vec::from_iter(plan.skipped.iter().map(absolute));
+    // Their descriptors would keep the mount busy.
+    drop(plan);
+    drop(target);
+    cluster.commit()?;
+    restored.failed += s3_restore::restore(node, &generation.path, &options.only, &to, &skipped)?.failed;
+    if !restored.is_unfinished {
+        attempt.finish(&source)?;
+    }
+    Ok(restored)
 }
 
-fn run(
-    generation: &Generation,
-    source: &Source,
-    mut target: Target,
-    options: &Restore,
-) -> anyhow::Result<Restored> {
-    for excluded in &generation.omissions.excluded {
-        if rest_of(&excluded.path, &source.top).is_some() || rest_of(&source.top, &excluded.path).is_some() {
+/// Makes the plan, and says what the copy will lack.
+fn planned<'a>(source: &'a Source, target: &'a Target, options: &'a Restore) -> anyhow::Result<Plan<'a>> {
+    for excluded in &source.generation.omissions.excluded {
+        if overlaps(&excluded.path, &source.top) {
             complain!("{excluded}");
         }
+    }
+    for path in source.half_restored() {
+        complain!(
+            "this generation was taken while a restore of {} was unfinished, so files may be missing or damaged there; restore \
+             that path from an older generation",
+            shown(path)
+        );
     }
     if let Some(private) = target.missing_private_ancestor(source) {
         complain!(
@@ -157,11 +226,15 @@ fn run(
             target.shown(&target.to)
         );
     }
-    let mut plan = Plan::new(source, &target, &generation.omissions, options)?;
+    let plan = Plan::new(source, target, options)?;
     if options.mode == Mode::Show {
-        plan.show(source, &target)?;
+        plan.show()?;
     }
-    if let Some(free) = target.free_bytes(source) {
+    Ok(plan)
+}
+
+fn require_feasible(plan: &Plan) -> anyhow::Result<()> {
+    if let Some(free) = plan.target.free_bytes(plan.source) {
         ensure!(
             plan.needed_bytes <= free,
             "the restore needs {}, but only {} is free; nothing was changed. Add or free some space, or restore a part with --only",
@@ -169,15 +242,5 @@ fn run(
             ByteSize(free)
         );
     }
-    let mut snapshot = None;
-    if options.mode == Mode::Write {
-        if plan.changes_anything() {
-            snapshot = target.save(plan.replaces_anything())?;
-        }
-        Writer::new(generation, source, &target, &mut plan).run()?;
-    }
-    Ok(Restored {
-        snapshot,
-        ..plan.summary(source, &target)?
-    })
+    users::require_none(plan)
 }

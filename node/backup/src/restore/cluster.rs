@@ -1,38 +1,107 @@
-//! The requests that a restore sends to a cluster beside the file operations on its mount.
+//! Mounts a cluster for a restore, and sends the requests for what that mount cannot do.
 
 use std::collections::HashSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use quorumfs_api::snapshots::{CreatedSnapshot, ExclusionsView, NewSnapshot};
-use quorumfs_api::status::ClusterSpace;
+use quorumfs_api::access::{NewToken, RESTORE_TOKEN_DAYS, RESTORE_TOKEN_NAME, Scope, TokenRequest};
+use quorumfs_api::snapshots::{CreatedSnapshot, NewSnapshot};
+use quorumfs_api::transfer::PresentSettings;
+use quorumfs_api_client::contact::random_text;
 use quorumfs_api_client::files::ATTACHMENTS;
 use quorumfs_api_client::{Node, decode};
+use quorumfs_local::file_errors::{FileContext as _, if_exists};
+use quorumfs_local::output::complain;
+use quorumfs_local::temporary_mount::{TemporaryMount, Watchdog};
 
-/// A cluster, with a mount of its root.
-pub struct Cluster<'a> {
+use crate::local::create_private_dirs;
+use crate::omissions::decoded;
+
+/// A cluster, with a mount of its root. The fields are dropped in this order.
+pub(super) struct Cluster<'a> {
     /// A connection with an administrator's rights.
-    pub node: &'a Node,
-    /// The mount point.
-    pub mount: &'a Path,
+    pub(super) node: &'a Node,
+    pub(super) point: PathBuf,
     /// The name of the mount's virtual directory of snapshots.
-    pub snapshots_name: &'a str,
+    pub(super) snapshots_name: String,
+    /// The settings before the restore.
+    pub(super) present: PresentSettings,
+    /// The directories that are excluded from snapshots.
+    pub(super) excluded: HashSet<Vec<u8>>,
+    mount: Option<TemporaryMount>,
+    _watchdog: Watchdog,
+    pub(super) token: MountToken<'a>,
 }
 
-impl Cluster<'_> {
-    /// Returns the directories that are excluded from snapshots. Bytes that are not UTF-8 are replaced.
-    pub(super) fn exclusions(&self) -> anyhow::Result<HashSet<String>> {
-        let ExclusionsView { exclusions, .. } = self.node.get("/snapshot-exclusions")?;
-        let paths = exclusions
-            .iter()
-            .map(|found| found.path.trim_matches('/').to_string());
+/// A mount token, which is revoked when it is dropped.
+pub(super) struct MountToken<'a> {
+    node: &'a Node,
+    pub(super) id: String,
+}
+
+impl Drop for MountToken<'_> {
+    fn drop(&mut self) {
+        if let Err(error) = self.node.delete(&format!("/tokens/{}", self.id)) {
+            complain!("cannot revoke the mount token {}: {error:#}", self.id);
+        }
+    }
+}
+
+impl<'a> Cluster<'a> {
+    /// Mounts below the private directory `state`. A temporary directory could be removed recursively while
+    /// the cluster is mounted in it.
+    pub(super) fn mount(node: &'a Node, state: &Path) -> anyhow::Result<Cluster<'a>> {
+        let request = TokenRequest {
+            name: RESTORE_TOKEN_NAME.into(),
+            scope: Scope::Write,
+            directory: None,
+            days: Some(RESTORE_TOKEN_DAYS),
+            mount: true,
+            owner: None,
+            s3: false,
+        };
+        let created: NewToken = decode(&node.post("/tokens", &request)?)?;
+        let token = MountToken {
+            node,
+            id: created.view.id,
+        };
+        let present: PresentSettings = node.get("/restores/settings")?;
+        let exclusions = present.settings.exclusions.iter().map(|path| decoded(path));
         // An older backup has attachments, and a new cluster has not excluded them yet.
-        Ok(paths.chain([ATTACHMENTS.into()]).collect())
+        let excluded = exclusions.chain([ATTACHMENTS.into()]).collect();
+        let scratch = state.join(format!(".restore-{}", random_text()));
+        create_private_dirs(&scratch).or_cannot("create", &scratch)?;
+        let _watchdog = Watchdog::start(&scratch)?;
+        // The backup may have an entry with any fixed name.
+        let snapshots_name = format!(".snapshots-{}", random_text());
+        let mount = TemporaryMount::new(
+            &scratch,
+            &created.token,
+            &format!("rw,noatime,snapdir={snapshots_name}"),
+        )?;
+        Ok(Cluster {
+            node,
+            point: mount.point.clone(),
+            snapshots_name,
+            present,
+            excluded,
+            mount: Some(mount),
+            _watchdog,
+            token,
+        })
     }
 
-    /// Returns `None` if the cluster does not know yet.
-    pub(super) fn free_bytes(&self) -> Option<u64> {
-        let space: ClusterSpace = decode(&self.node.json("/status").ok()?["cluster_space"]).ok()?;
-        (space.capacity_bytes > 0).then_some(space.available_bytes)
+    /// Whether the cluster has no files, not even in a snapshot. One that an attacker or a script has emptied
+    /// has settings that are newer than the backup's.
+    pub(super) fn is_empty(&self) -> anyhow::Result<bool> {
+        if self.point.read_dir()?.next().is_some() {
+            return Ok(false);
+        }
+        for snapshot in self.point.join(&self.snapshots_name).read_dir()? {
+            if if_exists(snapshot?.path().read_dir())?.is_some_and(|mut entries| entries.next().is_some()) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Takes a before-restore snapshot, and returns its name.
@@ -43,5 +112,10 @@ impl Cluster<'_> {
         };
         let created: CreatedSnapshot = decode(&self.node.post("/snapshots", &request)?)?;
         Ok(created.snapshot.name)
+    }
+
+    /// Unmounts, and fails unless all changes have been committed.
+    pub(super) fn commit(&mut self) -> anyhow::Result<()> {
+        self.mount.take().map_or(Ok(()), TemporaryMount::commit)
     }
 }

@@ -10,18 +10,18 @@ use std::io::{self, BufRead as _, BufReader, BufWriter, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
-use anyhow::{Context as _, ensure};
-use quorumfs_api::transfer::{Details, Version};
+use anyhow::{Context as _, bail};
+use quorumfs_api::transfer::{Details, SavedSettings, Version};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::output::complain;
 use quorumfs_local::tree::{Directory, Entry, split};
 use quorumfs_proto::FileKind;
 
 use crate::description::{Description, FILES, IN_FLIGHT, MANIFEST};
-use crate::generations::Generation;
-use crate::local::{child, kind_of, shown};
+use crate::generations::{Generation, generations};
+use crate::local::{below, child, kind_of, shown};
 use crate::manifest::{Backup, Record, UNKNOWN};
-use crate::omissions::rest_of;
+use crate::omissions::{overlaps, rest_of};
 use crate::{metadata, records, side_file};
 
 pub(super) const MISSING: &str = "it is missing from the backup; try another generation";
@@ -35,7 +35,10 @@ pub(super) struct Listing {
     pub(super) entries: Vec<u64>,
 }
 
-pub(super) struct Source {
+pub(super) struct Source<'a> {
+    pub(super) generation: &'a Generation,
+    /// A stream has saved none.
+    pub(super) settings: Option<SavedSettings>,
     /// The selected path.
     pub(super) top: Vec<u8>,
     pub(super) files: Directory,
@@ -53,8 +56,8 @@ pub(super) struct Source {
     side: SideFile,
 }
 
-impl Source {
-    pub(super) fn open(generation: &Generation, top: &[u8]) -> anyhow::Result<Source> {
+impl<'a> Source<'a> {
+    pub(super) fn open(generation: &'a Generation, top: &[u8]) -> anyhow::Result<Source<'a>> {
         let dir = &generation.path;
         let files = dir.join(FILES);
         // After an interrupted update, files may be newer than the manifest.
@@ -62,6 +65,8 @@ impl Source {
         let pulled = description.as_ref().and_then(|found| found.pulled.as_ref());
         let empty = |records: File| {
             anyhow::Ok(Source {
+                generation,
+                settings: None,
                 top: top.to_vec(),
                 files: Directory::open(&files).or_cannot("read", &files)?,
                 has_manifest: false,
@@ -91,13 +96,31 @@ impl Source {
                 source
             }
         };
-        ensure!(
-            source.contains(top),
-            "the backup does not contain {}; give a path relative to {}",
-            shown(top),
-            files.display()
-        );
-        Ok(source)
+        if !source.contains(top) {
+            let others = generations(generation.destination()).unwrap_or_default();
+            let has_it = |other: &&Generation| {
+                !other.omissions.is_half_restored(top)
+                    && below(&other.path.join(FILES), top).symlink_metadata().is_ok()
+            };
+            let remedy = match others.iter().rfind(has_it) {
+                Some(Generation { name, .. }) => {
+                    format!("the last generation that has it is {name}, so add --generation {name}")
+                }
+                None => format!("give a path relative to {}", files.display()),
+            };
+            bail!("the backup does not contain {}; {remedy}", shown(top));
+        }
+        let pulled = Description::of(dir)?.and_then(|description| description.pulled);
+        Ok(Source {
+            settings: pulled.map(|pulled| pulled.settings),
+            ..source
+        })
+    }
+
+    /// Returns the paths in or above the selection that the generation has in a half-restored state.
+    pub(super) fn half_restored(&self) -> impl Iterator<Item = &Vec<u8>> {
+        let paths = self.generation.omissions.half_restored.iter();
+        paths.filter(|path| overlaps(path, &self.top))
     }
 
     pub(super) fn record(&self, offset: u64) -> anyhow::Result<Record> {

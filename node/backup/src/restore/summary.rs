@@ -9,17 +9,15 @@ use super::plan::Action::{Add, Replace, Update};
 use super::plan::Outcome::{Added, Equal, Failed, Kept, Own, Replaced, Skipped};
 use super::plan::State::{Done, Planned};
 use super::plan::{Extra, Group, Plan};
-use super::source::Source;
-use super::target::Target;
 use super::{Mode, Restored};
-use crate::settings::Copied;
 
 /// The maximum number of extra entries that are named.
 const NAMED_MAX: usize = 100;
 
 impl Plan<'_> {
     /// Prints what a restore would do.
-    pub(super) fn show(&self, source: &Source, target: &Target) -> anyhow::Result<()> {
+    pub(super) fn show(&self) -> anyhow::Result<()> {
+        let Plan { source, target, .. } = self;
         for item in self.items() {
             let action = match item.state {
                 Planned(Add) => "add",
@@ -39,24 +37,15 @@ impl Plan<'_> {
     }
 
     /// Counts the fates, and names the extra entries that matter.
-    pub(super) fn summary(&mut self, source: &Source, target: &Target) -> anyhow::Result<Restored> {
+    pub(super) fn summary(&mut self) -> Restored {
         if self.options.mode != Mode::Write && self.may_delete() {
             self.deleted = self.unwanted().count() as u64;
             self.extras.retain(|_, extra| *extra == Extra::Spared);
         }
-        let incomplete = self.groups.iter().filter(|group| {
-            let mut items = group.own.iter().chain(&group.entries);
-            items.any(|item| item.state == Done(Failed))
-        });
         let mut result = Restored {
-            failed: self.faults,
+            failed: self.faults + self.source.half_restored().count() as u64,
             deleted: self.deleted,
             extra: self.unwanted().count() as u64,
-            copied: Copied {
-                to: target.to.clone(),
-                skipped: self.skipped.clone(),
-                incomplete: incomplete.map(|group| group.path.clone()).collect(),
-            },
             ..Restored::default()
         };
         if self.options.delete && result.extra > 0 && !self.may_delete() {
@@ -78,7 +67,10 @@ impl Plan<'_> {
             if !matches!(item.state, Done(Kept | Skipped | Failed)) {
                 result.files += 1;
                 // The backup's disk may have gone, which must not cost the rest of the summary.
-                let size = source.record(item.offset).map_or(0, |record| record.version.size);
+                let size = self
+                    .source
+                    .record(item.offset)
+                    .map_or(0, |record| record.version.size);
                 result.bytes = result.bytes.saturating_add(size);
                 if item.state != Done(Equal) {
                     result.written_files += 1;
@@ -86,12 +78,12 @@ impl Plan<'_> {
                 }
             }
         }
-        self.name_extras(target);
-        Ok(result)
+        self.name_extras();
+        result
     }
 
     /// Names the extra entries in and below the directories in which a file was replaced.
-    fn name_extras(&self, target: &Target) {
+    fn name_extras(&self) {
         let has_replaced = |group: &&Group| group.entries.iter().any(|item| item.state == Done(Replaced));
         let touched = HashSet::<&[u8]>::from_iter(
             self.groups
@@ -112,7 +104,7 @@ impl Plan<'_> {
             );
         }
         for path in near.by_ref().take(NAMED_MAX) {
-            self.progress.warn(&format!("  {}", target.shown(path)));
+            self.progress.warn(&format!("  {}", self.target.shown(path)));
         }
         let more = near.count();
         if more > 0 {

@@ -2,7 +2,7 @@
 //!
 //! Paths are relative to [`Target::root`], which is the root of a cluster or an existing local directory.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io;
@@ -21,10 +21,9 @@ use super::cluster::Cluster;
 use super::source::Source;
 use crate::description::is_in_generation;
 use crate::generations::Generation;
-use crate::local::{child, is_root, sync};
+use crate::local::{child, sync};
 use crate::metadata::mtime_of;
-use crate::omissions::rest_of;
-use crate::settings;
+use crate::omissions::{decoded, rest_of, without_slash};
 
 pub(super) struct Target<'a> {
     pub(super) root: Directory,
@@ -44,12 +43,13 @@ pub(super) enum Storage<'a> {
 }
 
 pub(super) struct InCluster<'a> {
-    cluster: &'a Cluster<'a>,
+    pub(super) cluster: &'a Cluster<'a>,
     /// The directory that the backup mirrors.
     mirrored: Vec<u8>,
-    excluded: HashSet<String>,
+    /// The buckets that anybody can read, parents first.
+    public_buckets: Vec<Vec<u8>>,
     /// The root of the before-restore snapshot.
-    saved: Option<Directory>,
+    saved: OnceCell<Directory>,
     /// The inodes to which this restore has added a name.
     linked: RefCell<HashSet<u64>>,
 }
@@ -110,13 +110,12 @@ impl<'a> Target<'a> {
     }
 
     pub(super) fn in_cluster(
-        generation: &Generation,
         source: &Source,
         cluster: &'a Cluster<'a>,
         to: &Path,
     ) -> anyhow::Result<Target<'a>> {
-        let root = Directory::open(cluster.mount).or_cannot("open", cluster.mount)?;
-        let mirrored = generation.directory.trim_matches('/').as_bytes().to_vec();
+        let root = Directory::open(&cluster.point).or_cannot("open", &cluster.point)?;
+        let mirrored = source.generation.directory.trim_matches('/').as_bytes().to_vec();
         let mut to = to.as_os_str().as_bytes().to_vec();
         let is_in_place = rest_of(&to, &mirrored).map(without_slash) == Some(&source.top);
         if !is_in_place && let Some((place, found)) = root.find(&to)? {
@@ -129,6 +128,7 @@ impl<'a> Target<'a> {
                 to = child(&to, split(&source.top).1);
             }
         }
+        let buckets = &cluster.present.settings.public_buckets;
         Ok(Target {
             root,
             to,
@@ -137,8 +137,8 @@ impl<'a> Target<'a> {
             storage: Storage::Cluster(InCluster {
                 cluster,
                 mirrored,
-                excluded: cluster.exclusions()?,
-                saved: None,
+                public_buckets: Vec::from_iter(buckets.iter().map(|path| decoded(path))),
+                saved: OnceCell::new(),
                 linked: RefCell::default(),
             }),
         })
@@ -182,25 +182,44 @@ impl<'a> Target<'a> {
 
     /// Whether the directory `path` is itself excluded from snapshots.
     pub(super) fn is_excluded(&self, path: &[u8]) -> bool {
-        matches!(&self.storage, Storage::Cluster(state) if state.excluded.contains(&*String::from_utf8_lossy(path)))
+        matches!(&self.storage, Storage::Cluster(state) if state.cluster.excluded.contains(path))
     }
 
-    /// Returns `None` if the free space is unknown, or says nothing.
-    pub(super) fn free_bytes(&self, source: &Source) -> Option<u64> {
-        if let Storage::Cluster(state) = &self.storage {
-            return state.cluster.free_bytes();
+    /// Returns the buckets that anybody can read, parents first.
+    pub(super) fn public_buckets(&self) -> &[Vec<u8>] {
+        match &self.storage {
+            Storage::Local => &[],
+            Storage::Cluster(state) => &state.public_buckets,
         }
+    }
+
+    /// Whether the copy goes to the path from which it was backed up.
+    pub(super) fn is_in_place(&self, source: &Source) -> bool {
+        self.storage.in_backup(&self.to) == Some(&source.top)
+    }
+
+    /// Returns what `df` shows as free, unless that is unknown or says nothing.
+    pub(super) fn free_bytes(&self, source: &Source) -> Option<u64> {
         let device = |directory: &Directory| Some(directory.entry().file().metadata().ok()?.dev());
+        let is_meaningful = match &self.storage {
+            // On the backup's own filesystem, a copy may be a reflink.
+            Storage::Local => device(&self.root) != device(&source.files),
+            // `df` shows a quota on the root, which gets back what the restore replaces.
+            Storage::Cluster(state) => state
+                .cluster
+                .present
+                .settings
+                .quotas
+                .iter()
+                .all(|quota| !quota.path.is_empty()),
+        };
         let found = rustix::fs::statvfs(self.root.entry().path()).ok()?;
-        let blocks = if is_root() { found.f_bfree } else { found.f_bavail };
-        // On the backup's own filesystem, a copy may be a reflink.
-        let is_known = found.f_blocks > 0 && device(&self.root) != device(&source.files);
-        is_known.then(|| blocks.saturating_mul(found.f_frsize))
+        (is_meaningful && found.f_blocks > 0).then(|| found.f_bavail.saturating_mul(found.f_frsize))
     }
 
     /// Has a cluster take a snapshot, and returns its name. A restore that only adds can do without.
-    pub(super) fn save(&mut self, is_required: bool) -> anyhow::Result<Option<String>> {
-        let Storage::Cluster(state) = &mut self.storage else {
+    pub(super) fn save(&self, is_required: bool) -> anyhow::Result<Option<String>> {
+        let Storage::Cluster(state) = &self.storage else {
             return Ok(None);
         };
         let name = match state.cluster.save() {
@@ -213,11 +232,11 @@ impl<'a> Target<'a> {
             )?,
         };
         let path = child(state.cluster.snapshots_name.as_bytes(), name.as_bytes());
-        state.saved = Some(
-            self.root
-                .below(&path)
-                .context("cannot open the before-restore snapshot")?,
-        );
+        let saved = self
+            .root
+            .below(&path)
+            .context("cannot open the before-restore snapshot")?;
+        state.saved.get_or_init(|| saved);
         Ok(Some(name))
     }
 
@@ -234,7 +253,7 @@ impl<'a> Target<'a> {
         let Storage::Cluster(state) = &self.storage else {
             return Ok(());
         };
-        let saved = state.saved.as_ref().map(|root| root.find(path)).transpose()?;
+        let saved = state.saved.get().map(|root| root.find(path)).transpose()?;
         let changed = |found: &fs::Metadata| (found.ctime(), found.ctime_nsec());
         let is_saved = saved.flatten().is_some_and(|(_, saved)| {
             // Adding or replacing one name of a file sets the change time that its other names show.
@@ -261,32 +280,20 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// Raises a cluster's quotas to those that `generation` has for its part `only`.
-    pub(super) fn raise_quotas(&self, generation: &Generation, only: &Path) {
-        if let Storage::Cluster(state) = &self.storage {
-            settings::raise_quotas(state.cluster.node, generation, only, &self.to);
-        }
-    }
-
-    /// Makes a local copy durable. The owner of a cluster's mount commits that.
+    /// Makes a local copy durable.
     pub(super) fn sync(&self) -> anyhow::Result<()> {
-        if let Storage::Local = self.storage {
-            match File::open(self.root.entry().path()) {
-                Ok(root) => sync(&root).context("cannot write the restored files")?,
-                // A directory that this user cannot read gives no descriptor for its filesystem.
-                Err(_) => rustix::fs::sync(),
-            }
+        match File::open(self.root.entry().path()) {
+            Ok(root) => sync(&root).context("cannot write the restored files")?,
+            // A directory that this user cannot read gives no descriptor for its filesystem.
+            Err(_) => rustix::fs::sync(),
         }
         Ok(())
     }
 }
 
-fn ancestors_of(path: &[u8]) -> Vec<&[u8]> {
+/// Returns the paths above `path`, beginning with the root.
+pub(super) fn ancestors_of(path: &[u8]) -> Vec<&[u8]> {
     let slashes = (0..path.len()).filter(|index| path[*index] == b'/');
     let ends = (!path.is_empty()).then_some(0).into_iter().chain(slashes);
     ends.map(|end| &path[..end]).collect()
-}
-
-fn without_slash(path: &[u8]) -> &[u8] {
-    path.strip_prefix(b"/").unwrap_or(path)
 }

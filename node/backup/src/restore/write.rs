@@ -7,7 +7,7 @@
 
 mod files;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileTypeExt as _;
@@ -15,21 +15,22 @@ use std::os::unix::fs::FileTypeExt as _;
 use anyhow::{Context as _, anyhow, ensure};
 use quorumfs_api::transfer::Details;
 use quorumfs_local::file_errors::if_exists;
-use quorumfs_local::tree::Draft;
+use quorumfs_local::tree::{Draft, Entry, split};
 
 use super::access;
 use super::plan::Action::{Replace, Update};
 use super::plan::Outcome::{Added, Equal, Failed, Kept, Own, Replaced};
 use super::plan::State::{Done, Planned};
-use super::plan::{Extra, Group, Item, Plan, State};
+use super::plan::{COLLIDES, Extra, Group, Item, Listed, Plan, State, outdated_log};
 use super::source::Source;
 use super::target::Target;
 use crate::connection::Progress;
-use crate::generations::Generation;
-use crate::local::{child, is_root};
+use crate::local::child;
 use crate::manifest::Record;
 use crate::metadata;
 use crate::omissions::rest_of;
+
+const UNSTORED: &str = "it was restored, but the cluster has not stored all its metadata";
 
 /// An error that another attempt cannot cure.
 #[derive(Debug, derive_more::Display)]
@@ -38,51 +39,59 @@ struct Final(String);
 impl std::error::Error for Final {}
 
 pub(super) struct Writer<'a, 'b> {
-    generation: &'a Generation,
-    source: &'a Source,
-    target: &'a Target<'a>,
-    plan: &'a mut Plan<'b>,
+    source: &'b Source<'b>,
+    target: &'b Target<'b>,
+    pub(super) plan: &'a mut Plan<'b>,
     /// The paths and errors of the entries that the current pass has left pending.
     errors: Vec<(Vec<u8>, String)>,
     /// Whether one of them has a cause that no deletion removes.
     has_lasting_error: bool,
+    /// Whether the current pass has removed the cause of one, by opening up a directory.
+    has_opened_up: bool,
     /// The error after which nothing more can be written.
     fatal: Option<anyhow::Error>,
+    /// The directories that cannot be created. Their paths may lead to other directories.
+    absent: HashSet<Vec<u8>>,
+    /// The paths of the entries that are in the target, but not from the backup, once all are written.
+    unrestored: BTreeSet<Vec<u8>>,
+    unstored: Unstored,
+}
+
+/// The entries whose metadata a local disk has not stored completely.
+#[derive(Default)]
+struct Unstored {
+    count: u64,
+    /// Whether that includes an ACL or a user's extended attribute, and not only owners, modes and times.
+    has_attributes: bool,
 }
 
 impl<'a, 'b> Writer<'a, 'b> {
-    pub(super) fn new(
-        generation: &'a Generation,
-        source: &'a Source,
-        target: &'a Target<'a>,
-        plan: &'a mut Plan<'b>,
-    ) -> Self {
+    pub(super) fn new(plan: &'a mut Plan<'b>) -> Self {
         plan.progress = Progress::new("restored", Some(plan.written_bytes));
         Writer {
-            generation,
-            source,
-            target,
+            source: plan.source,
+            target: plan.target,
             plan,
             errors: Vec::new(),
             has_lasting_error: false,
+            has_opened_up: false,
             fatal: None,
+            absent: HashSet::new(),
+            unrestored: BTreeSet::new(),
+            unstored: Unstored::default(),
         }
     }
 
-    pub(super) fn run(mut self) -> anyhow::Result<()> {
+    /// Writes and deletes what it can, and names the rest. New directories are still closed afterwards.
+    pub(super) fn write_entries(&mut self) -> anyhow::Result<()> {
         self.prepare()?;
         self.pass(Pass::First);
         let mut has_deleted = self.delete_extras();
-        if self.plan.options.overwrite && self.plan.items().any(|item| item.is_over_quota) {
-            // The saved quotas may be larger than the present ones.
-            self.target.raise_quotas(self.generation, &self.plan.options.only);
-        }
         while self.fatal.is_none() && !self.errors.is_empty() && self.pass(Pass::Later) {
             has_deleted = has_deleted || self.delete_extras();
         }
-        let unrestored = self.give_up()?;
-        self.finish_directories(&unrestored);
-        self.target.sync()
+        self.give_up();
+        Ok(())
     }
 
     /// Creates the ancestors, and closes the existing directories that admit more users than they will.
@@ -130,56 +139,80 @@ impl<'a, 'b> Writer<'a, 'b> {
         Ok(())
     }
 
-    /// Tries all pending entries, and returns whether any of them is no longer pending.
+    /// Tries all pending entries, and returns whether another pass may get further.
     fn pass(&mut self, pass: Pass) -> bool {
         let mut groups = std::mem::take(&mut self.plan.groups);
-        let pending = |groups: &[Group]| {
-            let items = groups
-                .iter()
-                .flat_map(|group| group.own.iter().chain(&group.entries));
-            items.filter(|item| item.state.is_pending()).count()
-        };
-        let before = pending(&groups);
+        let before = pending_in(&groups);
         self.errors.clear();
         self.has_lasting_error = false;
+        self.has_opened_up = false;
         for group in &mut groups {
-            if let Some(own) = &mut group.own {
-                self.attempt(own, |writer, own, record| {
-                    let state = writer.create_directory(&group.path, own.state)?;
-                    if state == Planned(Update) {
-                        writer.target.block_public_access(&group.path, &record.details)?;
-                    }
-                    Ok(state)
-                });
-            }
-            if group.own.as_ref().is_some_and(|own| own.state.is_pending()) {
-                continue;
-            }
-            let mut opened = None;
-            for item in &mut group.entries {
-                self.attempt(item, |writer, item, record| {
-                    let live = match &mut opened {
-                        Some(live) => live,
-                        None => opened.insert(writer.target.root.below(&group.path)?),
-                    };
-                    if pass == Pass::Later {
-                        let is_link = writer.plan.origins.link_for(record).is_some();
-                        item.state = match writer.plan.compare(writer.source, writer.target, live, record)? {
-                            // Its file was written in place, through another name.
-                            Done(Equal) if is_link && item.state == Planned(Replace) => Done(Replaced),
-                            state => state,
-                        };
-                    }
-                    if !item.state.is_pending() {
-                        return Ok(item.state);
-                    }
-                    writer.write(live, record, item)
-                });
+            if self.write_directory(group) {
+                self.write_files(group, pass);
             }
         }
-        let has_progress = pending(&groups) < before;
+        let has_progress = self.has_opened_up || pending_in(&groups) < before;
         self.plan.groups = groups;
         has_progress
+    }
+
+    /// Creates the directory of `group` if that is pending, and returns whether it exists.
+    fn write_directory(&mut self, group: &mut Group) -> bool {
+        let Some(own) = &mut group.own else {
+            return true;
+        };
+        if self.absent.contains(split(&group.path).0) {
+            own.state = Done(Failed);
+        }
+        self.attempt(own, |writer, own, record| {
+            let state = writer.create_directory(&group.path, own.state)?;
+            if state == Planned(Update) {
+                writer.target.block_public_access(&group.path, &record.details)?;
+            }
+            Ok(state)
+        });
+        if own.state == Done(Failed) {
+            self.absent.insert(group.path.clone());
+        }
+        !own.state.is_pending() && own.state != Done(Failed)
+    }
+
+    fn write_files(&mut self, group: &mut Group, pass: Pass) {
+        if !group.entries.iter().any(|item| item.state.is_pending()) {
+            return;
+        }
+        let mut live = self.target.root.below(&group.path).map(Listed::new);
+        let unrestored = live
+            .as_ref()
+            .map(|live| self.plan.unrestored_names(group.entries.iter(), &live.directory));
+        let mut unrestored = unrestored.unwrap_or_default();
+        for item in &mut group.entries {
+            self.attempt(item, |writer, item, record| {
+                let live = live
+                    .as_mut()
+                    .map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
+                let path = writer.target.path_of(&record.path);
+                if let Some(reason) = outdated_log(split(&path).1, &unrestored) {
+                    // A later pass writes it, if the other file has been restored by then.
+                    return Err(io::Error::new(ErrorKind::NotFound, reason).into());
+                }
+                if pass == Pass::Later {
+                    let is_link = writer.plan.origins.link_for(record).is_some();
+                    item.state = match writer.plan.compare(live, record)? {
+                        // Its file was written in place, through another name.
+                        Done(Equal) if is_link && item.state == Planned(Replace) => Done(Replaced),
+                        state => state,
+                    };
+                }
+                if item.state.is_pending() {
+                    item.state = writer.write(&live.directory, record, item)?;
+                }
+                if item.state != Done(Kept) {
+                    unrestored.remove(split(&path).1);
+                }
+                Ok(item.state)
+            });
+        }
     }
 
     /// Applies `action` to `item` if that is pending, and accounts for the result.
@@ -201,9 +234,14 @@ impl<'a, 'b> Writer<'a, 'b> {
         };
         let path = self.target.path_of(&record.path);
         match error.root_cause().downcast_ref().map(io::Error::kind) {
-            _ if error.is::<Final>() => item.state = self.plan.fail(self.target, &path, &error),
+            _ if error.is::<Final>() => item.state = self.plan.fail(&path, &error),
             Some(ErrorKind::StorageFull | ErrorKind::ReadOnlyFilesystem | ErrorKind::NotConnected) => {
                 self.fatal = Some(error.context(format!("cannot write {}", self.target.shown(&path))));
+            }
+            // Behind sshfs, even root is bound by modes, although access(2) says otherwise.
+            Some(ErrorKind::PermissionDenied) if self.plan.open_up(split(&path).0).unwrap_or(false) => {
+                self.errors.push((path, format!("{error:#}")));
+                self.has_opened_up = true;
             }
             Some(ErrorKind::QuotaExceeded) => {
                 item.is_over_quota = true;
@@ -225,12 +263,11 @@ impl<'a, 'b> Writer<'a, 'b> {
         }
     }
 
-    /// Names and counts the entries that are still pending. Returns the paths of all entries that are in the
-    /// target, but not from the backup.
-    fn give_up(&mut self) -> anyhow::Result<BTreeSet<Vec<u8>>> {
-        let mut unrestored = BTreeSet::from_iter(self.plan.extras.keys().chain(&self.plan.skipped).cloned());
+    /// Names and counts the entries that are still pending.
+    fn give_up(&mut self) {
+        self.unrestored = BTreeSet::from_iter(self.plan.extras.keys().chain(&self.plan.skipped).cloned());
         for (path, error) in std::mem::take(&mut self.errors) {
-            self.plan.fail(self.target, &path, &anyhow!(error));
+            self.plan.fail(&path, &anyhow!(error));
         }
         if let Some(error) = &self.fatal {
             self.plan.progress.warn(&format!(
@@ -242,17 +279,16 @@ impl<'a, 'b> Writer<'a, 'b> {
                 if item.state.is_pending() {
                     item.state = Done(Failed);
                 }
-                if item.state == Done(Failed)
+                if matches!(item.state, Done(Failed | Kept))
                     && let Ok(record) = self.source.record(item.offset)
                     && let path = self.target.path_of(&record.path)
                     && self.fatal.is_none()
                     && self.target.root.find(&path).is_ok_and(|found| found.is_some())
                 {
-                    unrestored.insert(path);
+                    self.unrestored.insert(path);
                 }
             }
         }
-        Ok(unrestored)
     }
 
     fn create_directory(&self, path: &[u8], state: State) -> anyhow::Result<State> {
@@ -265,6 +301,10 @@ impl<'a, 'b> Writer<'a, 'b> {
         }
         match access::create_unfinished(&place) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                ensure!(
+                    Listed::new(place.directory().clone()).has(split(path).1),
+                    Final(COLLIDES.into())
+                );
                 // Somebody has created it since the plan. It keeps its metadata, unless that was a restore.
                 let live = metadata::read(self.target.root.below(path)?.entry())?;
                 Ok(if access::is_unfinished(&live, &live) {
@@ -291,8 +331,7 @@ impl<'a, 'b> Writer<'a, 'b> {
                 Ok(false) => drop(self.plan.extras.insert(path, Extra::Spared)),
                 Err(error) => {
                     self.plan.faults += 1;
-                    self.plan
-                        .fail(self.target, &path, &error.context("cannot delete it"));
+                    self.plan.fail(&path, &error.context("cannot delete it"));
                 }
             }
         }
@@ -333,16 +372,16 @@ impl<'a, 'b> Writer<'a, 'b> {
     }
 
     /// Sets the metadata of the directories, children first, because a mode may deny this user access.
-    fn finish_directories(&mut self, unrestored: &BTreeSet<Vec<u8>>) {
+    pub(super) fn finish_directories(mut self) {
         let mut groups = std::mem::take(&mut self.plan.groups);
         for group in groups.iter_mut().rev() {
             let Some(own) = &group.own else {
                 continue;
             };
-            let state = self.finish(group, own, unrestored);
+            let state = self.finish(group, own);
             let state = state.unwrap_or_else(|error| match self.fatal {
                 Some(_) => Done(Failed),
-                None => self.plan.fail(self.target, &group.path, &error),
+                None => self.plan.fail(&group.path, &error),
             });
             group.own.iter_mut().for_each(|own| own.state = state);
         }
@@ -350,19 +389,35 @@ impl<'a, 'b> Writer<'a, 'b> {
         for (path, saved) in std::mem::take(&mut self.plan.ancestors).into_iter().rev() {
             if let Some(Err(error)) = saved.map(|saved| self.set_directory(&path, &saved)) {
                 self.plan.faults += 1;
-                self.plan.fail(self.target, &path, &error);
+                self.plan.fail(&path, &error);
             }
+        }
+        let Unstored {
+            count,
+            has_attributes,
+        } = self.unstored;
+        if count > 0 {
+            let lost = if has_attributes {
+                "ACLs, extended attributes, "
+            } else {
+                ""
+            };
+            self.plan.faults += u64::from(has_attributes);
+            self.plan.progress.warn(&format!(
+                "this disk or user cannot store all {lost}owners, modes or times, so {count} entries have their data but not all \
+                 their metadata; check who can reach them"
+            ));
         }
     }
 
-    fn finish(&mut self, group: &Group, own: &Item, unrestored: &BTreeSet<Vec<u8>>) -> anyhow::Result<State> {
+    fn finish(&mut self, group: &Group, own: &Item) -> anyhow::Result<State> {
         if !matches!(own.state, Planned(Update) | Done(Equal)) {
             return Ok(own.state);
         }
         let saved = self.source.record(own.offset)?.details;
         if own.state == Done(Equal) {
             // Writing has changed its time, which is right for a directory that has other entries.
-            if self.plan.options.overwrite || !has_entry_below(unrestored, &group.path) {
+            if self.plan.options.overwrite || !has_entry_below(&self.unrestored, &group.path) {
                 let _ = self.target.root.below(&group.path).and_then(|found| {
                     let is_changed = metadata::mtime_of(&found.entry().file().metadata()?) != saved.mtime;
                     is_changed
@@ -373,7 +428,7 @@ impl<'a, 'b> Writer<'a, 'b> {
             return Ok(Done(Equal));
         }
         if let Some(live) = &group.live
-            && exposes(&saved, live, &group.path, unrestored)
+            && exposes(&saved, live, &group.path, &self.unrestored)
         {
             self.plan.progress.warn(&format!(
                 "{}: the directory keeps its owner, mode and attributes, because those in the backup may open entries that are not \
@@ -394,11 +449,37 @@ impl<'a, 'b> Writer<'a, 'b> {
         // Another restore may be adding entries, which changes the time.
         let mtime = metadata::mtime_of(&directory.entry().file().metadata()?);
         ensure!(
-            !is_root() || metadata::is_stored(&Details { mtime, ..saved }, directory.entry())?,
-            "it was restored, but this filesystem cannot store all its metadata"
+            self.check_stored(&Details { mtime, ..saved }, directory.entry())?,
+            UNSTORED
         );
         Ok(())
     }
+
+    /// Returns `false` if a cluster has not stored all of `saved` in `entry`. A local disk may be unable to,
+    /// which one warning reports for all entries.
+    fn check_stored(&mut self, saved: &Details, entry: &Entry) -> io::Result<bool> {
+        let is_stored = metadata::is_stored(saved, entry)?;
+        if is_stored || self.target.storage.stores_any_status() {
+            return Ok(is_stored);
+        }
+        let stored = metadata::read(entry).map(|live| live.xattrs).unwrap_or_default();
+        let mut lost = saved
+            .xattrs
+            .iter()
+            .filter(|attribute| !stored.contains(attribute));
+        self.unstored.count += 1;
+        self.unstored.has_attributes |=
+            lost.any(|(name, _)| name.starts_with(b"user.") || name.starts_with(b"system."));
+        Ok(true)
+    }
+}
+
+fn pending_in(groups: &[Group]) -> usize {
+    groups
+        .iter()
+        .flat_map(Group::items)
+        .filter(|item| item.state.is_pending())
+        .count()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -76,7 +76,7 @@ pub enum BackupAction {
     ///
     /// Restoring into a cluster needs root, the package quorumfs-mount and an administrator's credential.
     /// It takes a snapshot first. An interrupted restore can be repeated. Exits with 1 if a file has failed,
-    /// or differs and was kept.
+    /// is in use, or differs and was kept.
     Restore(RestoreBackupArgs),
     /// Remove a job: on a node, with its token and snapshots; on the backup machine, with its timer. The
     /// generations stay.
@@ -210,17 +210,23 @@ pub struct GenerationArgs {
 
 #[derive(Debug, Args)]
 pub struct RestoreBackupArgs {
-    #[command(flatten)]
-    pub source: GenerationArgs,
+    /// A job on this machine, or a backup directory.
+    #[arg(value_name = "NAME|DIR", required_unless_present = "abandon")]
+    pub backup: Option<PathBuf>,
     /// Copy only the files, to this local path. No cluster is needed.
     pub target: Option<PathBuf>,
+    /// A generation that `backup list` shows. Defaults to that of an unfinished restore with these options, and
+    /// otherwise to the newest in which the selected part is not half restored.
+    #[arg(long, value_name = "NAME")]
+    pub generation: Option<String>,
     /// Restore only this file or directory, given from the top of the backup.
     #[arg(long, value_name = "PATH")]
     pub only: Option<String>,
     /// Restore to this path in the cluster instead of the original one.
     #[arg(long, value_name = "PATH", conflicts_with = "target")]
     pub to: Option<String>,
-    /// Replace existing files that differ, the modes of directories, and the cluster's present settings.
+    /// Replace existing files that differ, and the permissions of directories. Their quotas and other settings
+    /// stay.
     #[arg(long)]
     pub overwrite: bool,
     /// Also delete what the generation lacks, except what the backup has omitted. Works only in a cluster,
@@ -230,6 +236,9 @@ pub struct RestoreBackupArgs {
     /// List what would be added, replaced and deleted, without changing anything.
     #[arg(long)]
     pub dry_run: bool,
+    /// Give up the unfinished restores with this --only and --to, or else all of them. No file is changed.
+    #[arg(long, conflicts_with_all = ["target", "dry_run"])]
+    pub abandon: bool,
 }
 
 pub fn run(connection: &Connection, wanted: &BackupArgs, json: bool) -> anyhow::Result<ExitCode> {

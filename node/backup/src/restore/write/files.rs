@@ -13,10 +13,8 @@ use quorumfs_local::tree::{Directory, Draft, Entry, Place, split};
 use quorumfs_proto::FileKind;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 
-use super::{Final, Writer};
-use crate::local::{
-    BLOCK_BYTES, copy_ranges, create_private, create_special, data_from, is_root, is_zero, open_own,
-};
+use super::{Final, UNSTORED, Writer};
+use crate::local::{BLOCK_BYTES, copy_ranges, create_private, create_special, data_from, is_zero, open_own};
 use crate::manifest::Record;
 use crate::restore::plan::Action::{Add, Replace};
 use crate::restore::plan::Outcome::{Added, Replaced};
@@ -48,7 +46,7 @@ impl Writer<'_, '_> {
         );
         // On a mount, each status costs a request.
         let is_plain = self.target.storage.stores_any_status() && record.details.xattrs.is_empty();
-        let is_stored = is_plain || !is_root() || metadata::is_stored(&record.details, &entry)?;
+        let is_stored = is_plain || self.check_stored(&record.details, &entry)?;
         let found = may_be_origin(record)
             .then(|| entry.file().metadata())
             .transpose()?;
@@ -77,10 +75,7 @@ impl Writer<'_, '_> {
         if let Some(found) = found {
             self.plan.origins.add(record, &path, &found);
         }
-        ensure!(
-            is_stored,
-            Final("it was restored, but this filesystem cannot store all its metadata".into())
-        );
+        ensure!(is_stored, Final(UNSTORED.into()));
         Ok(if old.is_some() {
             Done(Replaced)
         } else {

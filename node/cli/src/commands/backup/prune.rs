@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use quorumfs_backup::job::corruption::Corruption;
 use quorumfs_backup::job::local::Store;
-use quorumfs_backup::job::marker;
+use quorumfs_backup::job::{contact, marker};
 use quorumfs_backup::{Destination, Retention};
 use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::output::{complain, operands, print_json, say};
@@ -23,7 +23,7 @@ pub fn run(store: &Store, wanted: &PruneArgs, json: bool) -> anyhow::Result<Exit
         for name in &wanted.generation {
             ensure!(
                 older.contains(name),
-                "'{name}' is no generation, or is the newest or the newest complete one; `quorumfs backup list {}` shows them",
+                "'{name}' is no generation, or is the newest, the newest complete or the newest without a half-restored part; `quorumfs backup list {}` shows them",
                 operands([&wanted.name])
             );
         }
@@ -35,7 +35,8 @@ pub fn run(store: &Store, wanted: &PruneArgs, json: bool) -> anyhow::Result<Exit
     } else {
         let corruption = Corruption::of(store, &job);
         let was_corrupt = !corruption.generations()?.is_empty();
-        let pruned = destination.remove(&names)?;
+        let needed = contact::connect(&mut job).map(|(_, contact)| contact.needed_generations);
+        let pruned = destination.remove(&names, &needed.unwrap_or_default())?;
         corruption.forget(&pruned)?;
         if was_corrupt && let Err(error) = corruption.announce(&mut job) {
             complain!("the cluster hears of this with the next run: {error:#}");
@@ -53,7 +54,9 @@ pub fn run(store: &Store, wanted: &PruneArgs, json: bool) -> anyhow::Result<Exit
         }
     }
     for name in names.iter().filter(|name| !pruned.contains(name)) {
-        complain!("{name} stays, because a restore or verification is reading it; try again afterwards");
+        complain!(
+            "{name} stays, because a restore or verification is reading it, or an unfinished restore needs it; try again afterwards"
+        );
     }
     Ok(attention_if(pruned != names))
 }

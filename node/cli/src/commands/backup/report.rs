@@ -158,6 +158,10 @@ pub fn generations(store: &Store, backup: &Path, json: bool) -> anyhow::Result<(
         };
         let mut remarks = Vec::from_iter(corrupt.contains(&generation.name).then(|| "corrupt".to_string()));
         remarks.extend(remark);
+        let half_restored = generation.omissions.half_restored.iter();
+        remarks.extend(
+            half_restored.map(|path| format!("/{} half restored", printable(&String::from_utf8_lossy(path)))),
+        );
         let excluded = generation.omissions.excluded.len();
         remarks.extend((excluded > 0).then(|| format!("{excluded} excluded")));
         [

@@ -1,28 +1,18 @@
-//! `quorumfs backup restore`: copies a generation to a local path, or into a cluster through a mount of its
-//! own.
-//!
-//! Invariant: settings are restored after the files, so that no quota rejects a file and S3 metadata finds
-//! its object.
+//! `quorumfs backup restore`: copies a generation to a local path or into a cluster, or abandons such a
+//! restore.
 
-use std::fs;
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use bytesize::ByteSize;
-use quorumfs_api::access::{NewToken, RESTORE_TOKEN_DAYS, RESTORE_TOKEN_NAME, Scope, TokenRequest};
-use quorumfs_api::snapshots::SnapshotsView;
-use quorumfs_api_client::contact::random_text;
-use quorumfs_api_client::{Connection, Node, decode};
+use quorumfs_api_client::{Connection, Node};
 use quorumfs_backup::job::local::Store;
 use quorumfs_backup::job::marker::locate;
-use quorumfs_backup::{Cluster, Generation, Mode, Restore, Restored, overview};
+use quorumfs_backup::{Generation, Mode, Restore, Restored, choose, unfinished_restores};
 use quorumfs_local::exit_codes::attention_if;
-use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::{complain, operands, print_json, printable_path, say};
-use quorumfs_local::temporary_mount::{TemporaryMount, Watchdog};
 use quorumfs_local::tree::relative;
-use quorumfs_runtime::directories::create_private_dirs;
 use serde_json::json;
 
 use super::RestoreBackupArgs;
@@ -34,10 +24,22 @@ pub fn run(
     wanted: &RestoreBackupArgs,
     json: bool,
 ) -> anyhow::Result<ExitCode> {
-    let (dir, _) = locate(store, &wanted.source.backup)?;
-    let generation = quorumfs_backup::find(&dir, wanted.source.generation.as_deref())?;
+    let [only, to] = [&wanted.only, &wanted.to].map(|path| path.as_ref().map(|path| relative(path.as_ref())));
+    let only = only.transpose()?;
+    let to = to.transpose()?;
+    if wanted.abandon {
+        return abandon(&Node::of(connection)?, only.as_deref(), to.as_deref(), json);
+    }
+    let (dir, _) = locate(
+        store,
+        wanted
+            .backup
+            .as_ref()
+            .context("name a job or a backup directory")?,
+    )?;
     let options = Restore {
-        only: relative(wanted.only.as_deref().unwrap_or_default().as_ref())?,
+        only: only.unwrap_or_default(),
+        to,
         overwrite: wanted.overwrite,
         delete: wanted.delete,
         mode: match (wanted.dry_run, json) {
@@ -46,13 +48,19 @@ pub fn run(
             (true, true) => Mode::Count,
         },
     };
-    let restored = match &wanted.target {
-        Some(target) => quorumfs_backup::restore_locally(&generation, target, &options)?,
-        None => {
-            let original = format!("{}/{}", generation.directory, options.only.display());
-            let to = relative(wanted.to.as_ref().unwrap_or(&original).as_ref())?;
-            into_cluster(&Node::of(connection)?, store, &generation, &to, &options)?
-        }
+    let name = wanted.generation.as_deref();
+    let generation;
+    let restored = if let Some(target) = &wanted.target {
+        generation = choose(&dir, name, &options, &[])?;
+        quorumfs_backup::restore_locally(&generation, target, &options)?
+    } else {
+        ensure!(
+            nix::unistd::geteuid().is_root(),
+            "only root can restore into a cluster; repeat the command with sudo, or add a local directory as the target"
+        );
+        let node = Node::of(connection)?;
+        generation = choose(&dir, name, &options, &unfinished_restores(&node)?)?;
+        quorumfs_backup::restore_into_cluster(&generation, &node, &store.directory, &options)?
     };
     if json {
         print_json(json!(restored));
@@ -72,6 +80,9 @@ pub fn run(
             "were not"
         };
         complain!("{} files or settings {verb} restored", restored.failed);
+    }
+    if restored.is_unfinished {
+        complain!("the restore is unfinished until you repeat it successfully, or add --abandon");
     }
     Ok(attention_if(restored.failed > 0 || !generation.is_complete))
 }
@@ -104,6 +115,19 @@ fn summarize(restored: &Restored, generation: &Generation, mode: Mode) {
             restored.extra
         );
     }
+    let settings = &restored.settings;
+    if settings.restored + settings.kept + settings.failed > 0 {
+        say!(
+            "Settings: {} restored, {} already equal, {} kept, {} failed.",
+            settings.restored,
+            settings.equal,
+            settings.kept,
+            settings.failed
+        );
+    }
+    for line in &restored.kept_settings {
+        say!("{line}");
+    }
     if let Some(name) = &restored.snapshot {
         say!("The snapshot {name} has the earlier state.");
     }
@@ -112,71 +136,20 @@ fn summarize(restored: &Restored, generation: &Generation, mode: Mode) {
     }
 }
 
-fn into_cluster(
-    node: &Node,
-    store: &Store,
-    generation: &Generation,
-    to: &Path,
-    options: &Restore,
-) -> anyhow::Result<Restored> {
+fn abandon(node: &Node, only: Option<&Path>, to: Option<&Path>, json: bool) -> anyhow::Result<ExitCode> {
+    let paths = quorumfs_backup::abandon_restores(node, only, to)?;
     ensure!(
-        nix::unistd::geteuid().is_root(),
-        "only root can restore into a cluster; repeat the command with sudo, or add a local directory as the target"
+        !paths.is_empty(),
+        "there is no such unfinished restore; `quorumfs status` lists them"
     );
-    let request = TokenRequest {
-        name: RESTORE_TOKEN_NAME.into(),
-        scope: Scope::Write,
-        directory: None,
-        days: Some(RESTORE_TOKEN_DAYS),
-        mount: true,
-        owner: None,
-        s3: false,
-    };
-    let token: NewToken = decode(&node.post("/tokens", &request)?)?;
-    // A temporary directory could be removed recursively while the cluster is mounted in it.
-    let scratch = store.directory.join(format!(".restore-{}", random_text()));
-    let copy = || {
-        create_private_dirs(&scratch).or_cannot("create", &scratch)?;
-        let _watchdog = Watchdog::start(&scratch)?;
-        // The backup may have an entry with any fixed name.
-        let snapshots_name = format!(".snapshots-{}", random_text());
-        let mount = TemporaryMount::new(
-            &scratch,
-            &token.token,
-            &format!("rw,noatime,snapdir={snapshots_name}"),
-        )?;
-        let cluster = Cluster {
-            node,
-            mount: &mount.point,
-            snapshots_name: &snapshots_name,
-        };
-        let restored = quorumfs_backup::restore_into_cluster(generation, &cluster, to, options)?;
-        mount.commit().map(|()| restored)
-    };
-    let copied = copy();
-    let _ = fs::remove_dir(&scratch);
-    if let Err(error) = node.delete(&format!("/tokens/{}", token.view.id)) {
-        complain!("cannot revoke the mount token {}: {error:#}", token.view.id);
+    if json {
+        print_json(json!({"abandoned": paths}));
+    } else {
+        for path in paths {
+            say!(
+                "Abandoned the restore of {path}. Its files stay as they are, and only root can enter unfinished directories."
+            );
+        }
     }
-    let mut restored = copied?;
-    if options.mode != Mode::Write {
-        return Ok(restored);
-    }
-    // The settings of the filesystem that was backed up are newer than the saved ones: a bucket may have been
-    // made private since.
-    let is_in_place = Path::new(generation.directory.trim_start_matches('/')).join(&options.only) == to;
-    let keeps_present = is_in_place && !options.overwrite && is_source_of(node, generation)?;
-    restored.failed +=
-        quorumfs_backup::restore_settings(node, generation, &options.only, &restored.copied, keeps_present)?;
-    Ok(restored)
-}
-
-/// Whether `generation` is a backup of this cluster. Only a snapshot's listing names the filesystem, and a
-/// job's source has its base.
-fn is_source_of(node: &Node, generation: &Generation) -> anyhow::Result<bool> {
-    let SnapshotsView { snapshots, .. } = node.get("/snapshots")?;
-    let (Some(newest), Some(_)) = (snapshots.last(), &generation.filesystem) else {
-        return Ok(false);
-    };
-    Ok(overview(node, &newest.snapshot.name)?.filesystem == generation.filesystem)
+    Ok(ExitCode::SUCCESS)
 }

@@ -159,12 +159,12 @@ impl Run<'_> {
         let destination = Destination::lock(&dir)?;
         let corruption = Corruption::of(self.store, &self.job);
         let retention = self.job.retention;
-        let prune = || {
-            let pruned = destination.remove(&destination.expired(retention)?)?;
+        let prune = |contact: &BackupContact| {
+            let pruned = destination.remove(&destination.expired(retention)?, &contact.needed_generations)?;
             corruption.forget(&pruned).map(|()| pruned)
         };
         // This only makes space. A failure must not stop the backups, and the second attempt reports it.
-        let mut pruned = prune().unwrap_or_default();
+        let mut pruned = prune(&self.contact).unwrap_or_default();
         let earlier = snapshots_of(&dir);
         let snapshot = self.begin(false)?;
         // Each run would copy all earlier generations. A second cluster may have an older snapshot with the
@@ -190,7 +190,8 @@ impl Run<'_> {
             .first()
             .map(|first| format!("skipped {}, such as {first}", files(outcome.skipped)));
         self.finish(true, skipped)?;
-        pruned.extend(prune()?);
+        // A restore may have begun during this run.
+        pruned.extend(prune(&contact::connect(&mut self.job)?.1)?);
         if json {
             print_json(json!({"generation": generation, "outcome": outcome, "pruned": pruned}));
         } else {

@@ -1,0 +1,295 @@
+//! Plans and applies the quotas, exclusions, public buckets, mount tokens and snapshot settings of a restore.
+//!
+//! Invariant: a setting is applied only to a directory that this restore has created, and one of the root
+//! only to a cluster that was empty. Any other present setting is newer than the backup's, and stays.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt as _;
+
+use anyhow::ensure;
+use quorumfs_api::access::TokenView;
+use quorumfs_api::restores::RestoredDirectory;
+use quorumfs_api::transfer::SavedSettings;
+use quorumfs_api_client::{Node, encoded, error_code};
+use quorumfs_local::output::{printable, say};
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::attempt::Attempt;
+use super::cluster::Cluster;
+use super::plan::Outcome::{Failed, Skipped};
+use super::plan::Plan;
+use super::plan::State::Done;
+use super::{Counts, Mode, Restored, access};
+use crate::local::shown;
+use crate::omissions::{decoded, plugin_state, rest_of};
+
+/// The kinds of settings, in the order in which they are applied.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+enum Kind {
+    #[display("quota")]
+    Quota,
+    #[display("mount tokens")]
+    MountTokens,
+    #[display("exclusion from snapshots")]
+    Exclusion,
+    #[display("public access")]
+    Public,
+    #[display("snapshot schedule")]
+    Schedule,
+    #[display("snapshot settings")]
+    Snapshots,
+}
+
+/// A kind of setting, and the path of its directory.
+type Key = (Kind, Vec<u8>);
+
+pub(super) struct Settings<'a> {
+    node: &'a Node,
+    /// The settings to apply, each with the body of its request.
+    pending: Vec<(Key, Value)>,
+    counts: Counts,
+    kept: Vec<String>,
+    /// Whether deleted directories return to their places, so that users expect their mounts to work again.
+    recreates_directories: bool,
+}
+
+impl<'a> Settings<'a> {
+    /// Compares the saved settings of the selected directories with the present ones.
+    pub(super) fn plan(
+        cluster: &Cluster<'a>,
+        plan: &Plan,
+        attempt: &Attempt,
+    ) -> anyhow::Result<Settings<'a>> {
+        let mut directories = plan.groups.iter().filter_map(|group| group.own.as_ref());
+        let mut settings = Settings {
+            node: cluster.node,
+            pending: Vec::new(),
+            counts: Counts::default(),
+            kept: Vec::new(),
+            recreates_directories: plan.target.is_in_place(plan.source)
+                && (attempt.is_repeated() || directories.any(|own| own.state.is_pending())),
+        };
+        let Some(mut saved) = saved_in(plan) else {
+            return Ok(settings);
+        };
+        let filesystem = &plan.source.generation.filesystem;
+        if settings.recreates_directories && filesystem.is_some() && *filesystem == cluster.present.filesystem
+        {
+            for token in tokens_without_directory(cluster.node)? {
+                let path = token.directory.trim_matches('/').as_bytes().to_vec();
+                if let Some(own) = plan
+                    .directory(&path)
+                    .filter(|_| is_new(plan, attempt, Kind::MountTokens, &path))
+                {
+                    saved.insert(
+                        (Kind::MountTokens, path),
+                        plan.source.record(own.offset)?.version.inode.into(),
+                    );
+                }
+            }
+        }
+        let present = values_of(&cluster.present.settings);
+        for key in BTreeSet::from_iter(saved.keys().chain(present.keys())) {
+            let (kind, path) = key;
+            // Only the backup of an entire filesystem has the global settings.
+            let is_unknown = matches!(kind, Kind::Schedule | Kind::Snapshots) && !saved.contains_key(key);
+            if is_unknown || plan.directory(path).is_none_or(|own| own.state == Done(Skipped)) {
+                continue;
+            }
+            match (saved.get(key), present.get(key)) {
+                (saved, present) if saved == present => settings.counts.equal += 1,
+                (Some(value), _) if is_new(plan, attempt, *kind, path) => {
+                    if plan.options.mode == Mode::Show {
+                        say!(
+                            "{:<7}  {kind} of {}: {}",
+                            "set",
+                            shown(path),
+                            described(Some(value))
+                        );
+                    }
+                    settings.pending.push((key.clone(), value.clone()));
+                }
+                (saved, present) => settings.keep(key, saved, present),
+            }
+        }
+        Ok(settings)
+    }
+
+    fn keep(&mut self, (kind, path): &Key, saved: Option<&Value>, present: Option<&Value>) {
+        self.counts.kept += 1;
+        self.kept.push(format!(
+            "Kept the {kind} of {}: {} (in the backup: {}).",
+            shown(path),
+            described(present),
+            described(saved)
+        ));
+    }
+
+    /// Applies the pending settings, and names the failures. Returns the inode numbers of the directories to
+    /// which a repetition still owes a setting.
+    pub(super) fn apply(&mut self, plan: &Plan, attempt: &Attempt) -> Vec<u64> {
+        let mut owed = BTreeSet::new();
+        for (key, value) in std::mem::take(&mut self.pending) {
+            let (kind, path) = &key;
+            // The directory may have failed, or somebody else may have created it since the plan.
+            let found = plan.target.root.find(path).ok().flatten();
+            let found = found.filter(|(_, found)| {
+                path.is_empty() || access::was_created(found) || is_owed(attempt, *kind, found.ino())
+            });
+            let Some((_, found)) = found else {
+                self.keep(&key, Some(&value), None);
+                continue;
+            };
+            match self.send(plan, &key, &value, found.ino()) {
+                Ok(()) => self.counts.restored += 1,
+                Err(error) if matches!(error_code(&error), Some("public_access_blocked" | "name_in_use")) => {
+                    self.keep(&key, Some(&value), None)
+                }
+                Err(error) => {
+                    plan.fail(path, &error.context(format!("cannot restore the {kind}")));
+                    self.counts.failed += 1;
+                    owed.insert(found.ino());
+                }
+            }
+        }
+        if self.recreates_directories {
+            for token in tokens_without_directory(self.node).into_iter().flatten() {
+                self.kept.push(format!(
+                    "The mount token '{}' still has no directory; replace it with `quorumfs invite` or `token create`.",
+                    printable(&token.name)
+                ));
+            }
+        }
+        Vec::from_iter(owed)
+    }
+
+    fn send(&self, plan: &Plan, (kind, path): &Key, value: &Value, inode: u64) -> anyhow::Result<()> {
+        // A repetition would skip an excluded directory, and a client would start to work in half a tree.
+        ensure!(
+            !matches!(kind, Kind::Exclusion | Kind::MountTokens) || !has_failure_below(plan, path),
+            "some of the directory's files have failed; repeat the restore"
+        );
+        let url = |route: &str| format!("/{route}/{}", encoded(path));
+        let sent = match kind {
+            Kind::Quota => self.node.put(&url("quota"), value),
+            Kind::Exclusion => self.node.send(&Method::PUT, &url("snapshot-exclusions")),
+            Kind::Public => self.node.send(&Method::PUT, &url("public-buckets")),
+            Kind::Schedule => self.node.put("/snapshot-schedule", value),
+            Kind::Snapshots => self.node.put("/snapshot-settings", value),
+            Kind::MountTokens => {
+                let original = value.as_u64().unwrap_or_default();
+                let body = RestoredDirectory {
+                    original,
+                    copy: inode,
+                };
+                self.node
+                    .send_with(&Method::POST, "/restores/mount-tokens", |request| {
+                        request.json(&body)
+                    })
+            }
+        };
+        sent.map(drop)
+    }
+
+    /// Returns `restored` with the fates of the settings. Those that are still pending count as restored.
+    pub(super) fn added_to(self, restored: Restored) -> Restored {
+        Restored {
+            failed: restored.failed + self.counts.failed,
+            settings: Counts {
+                restored: self.counts.restored + self.pending.len() as u64,
+                ..self.counts
+            },
+            kept_settings: self.kept,
+            ..restored
+        }
+    }
+}
+
+/// Returns the saved settings of the selection at their paths in the target, if the backup has any.
+fn saved_in(plan: &Plan) -> Option<BTreeMap<Key, Value>> {
+    let Plan { source, target, .. } = plan;
+    let emptied = plugin_state(&source.generation.directory);
+    let is_everything = source.top.is_empty() && target.to.is_empty();
+    let mut saved = values_of(source.settings.as_ref()?);
+    saved.retain(|(kind, path), _| {
+        (is_everything || !matches!(kind, Kind::Schedule | Kind::Snapshots))
+            && rest_of(path, &source.top).is_some()
+            && emptied.iter().all(|top| rest_of(path, top).is_none())
+    });
+    let moved = saved
+        .into_iter()
+        .map(|((kind, path), value)| ((kind, target.path_of(&path)), value));
+    Some(moved.collect())
+}
+
+fn values_of(settings: &SavedSettings) -> BTreeMap<Key, Value> {
+    let mut values = BTreeMap::new();
+    for quota in &settings.quotas {
+        let limits = json!({"bytes": quota.bytes, "inodes": quota.inodes});
+        values.insert((Kind::Quota, decoded(&quota.path)), limits);
+    }
+    for (kind, paths) in [
+        (Kind::Exclusion, &settings.exclusions),
+        (Kind::Public, &settings.public_buckets),
+    ] {
+        values.extend(paths.iter().map(|path| ((kind, decoded(path)), Value::Null)));
+    }
+    let global = [
+        (Kind::Schedule, json!(settings.schedule)),
+        (Kind::Snapshots, json!(settings.snapshots)),
+    ];
+    for (kind, value) in global.into_iter().filter(|(_, value)| !value.is_null()) {
+        values.insert((kind, Vec::new()), value);
+    }
+    values
+}
+
+/// Whether the directory `path` is one that this restore creates, and may get a setting of this kind.
+fn is_new(plan: &Plan, attempt: &Attempt, kind: Kind, path: &[u8]) -> bool {
+    // A copy elsewhere is not the bucket that its owner chose to publish.
+    if kind == Kind::Public && !plan.target.is_in_place(plan.source) {
+        return false;
+    }
+    if path.is_empty() {
+        return attempt.found_empty_cluster();
+    }
+    let found = plan.target.root.find(path).ok().flatten();
+    plan.directory(path).is_some_and(|own| own.state.is_pending())
+        || found.is_some_and(|(_, found)| {
+            (attempt.is_repeated() && access::was_created(&found)) || is_owed(attempt, kind, found.ino())
+        })
+}
+
+/// A finished directory may have got private files since, so it is never published.
+fn is_owed(attempt: &Attempt, kind: Kind, inode: u64) -> bool {
+    kind != Kind::Public && attempt.owes(inode)
+}
+
+fn has_failure_below(plan: &Plan, top: &[u8]) -> bool {
+    let first = plan.groups.partition_point(|group| group.path[..] < *top);
+    let near = plan.groups[first..]
+        .iter()
+        .take_while(|group| group.path.starts_with(top));
+    let mut items = near
+        .filter(|group| rest_of(&group.path, top).is_some())
+        .flat_map(|group| group.items());
+    items.any(|item| item.state == Done(Failed))
+}
+
+fn tokens_without_directory(node: &Node) -> anyhow::Result<Vec<TokenView>> {
+    let mut tokens: Vec<TokenView> = node.get("/tokens")?;
+    tokens.retain(|token| token.missing);
+    Ok(tokens)
+}
+
+fn described(value: Option<&Value>) -> String {
+    match value {
+        None => "off".into(),
+        Some(Value::Object(fields)) => {
+            let given = fields.iter().filter(|(_, value)| !value.is_null());
+            Vec::from_iter(given.map(|(name, value)| format!("{name}={value}"))).join(" ")
+        }
+        Some(_) => "on".into(),
+    }
+}
