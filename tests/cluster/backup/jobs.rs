@@ -456,6 +456,11 @@ fn restore_keeps_newer_settings() {
         "echo kept | quorumfs put - team/file; quorumfs quota set team --bytes 1GiB; set_up vault disk; quorumfs backup run vault
         quorumfs rm team/file; quorumfs quota set team --bytes 2GiB
         quorumfs backup restore disk; test $(quorumfs get team/file) = kept; quorumfs quota get team | grep '2.0 GiB'
-        quorumfs backup restore disk --overwrite; quorumfs quota get team | grep '1.0 GiB'",
+        quorumfs backup restore disk --overwrite | grep 'Kept the quota of /team: bytes=2147483648 (in the backup: bytes=1073741824)'
+        quorumfs quota get team | grep '2.0 GiB'
+        quorumfs snapshot schedule --days 365; quorumfs rm -r team
+        quorumfs backup restore disk --dry-run | grep '^set  *quota of /team'
+        quorumfs backup restore disk | grep 'Kept the snapshot schedule'
+        quorumfs quota get team | grep '1.0 GiB'; quorumfs snapshot schedule | grep 365",
     );
 }

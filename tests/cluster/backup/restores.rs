@@ -1,5 +1,5 @@
 //! Restores random parts of random generations into a tree that users have changed and damaged, beside backup
-//! runs, other restores, kills and a failing disk. [`rules`] decides whether each result is acceptable.
+//! runs, other restores, kills, files in use and failing disks. [`rules`] decides whether each result is acceptable.
 //!
 //! `QUORUMFS_TEST_SEED` is the first seed, and `QUORUMFS_TEST_RESTORES` the number of seeds. Seeds share a
 //! cluster, but each starts with an empty filesystem and its own job, so it can be replayed alone. A seed
@@ -22,11 +22,11 @@ use nix::unistd::Pid;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use quorumfs_tests::environment::{HANG, binary, wait_for};
 use quorumfs_tests::process::{processes_under, spawn};
-use quorumfs_tests::{Cluster, Random, Sandbox, Stopwatch, posix};
+use quorumfs_tests::{Cluster, Random, Sandbox, Stopwatch, posix, shell};
 use serde_json::{Value, json};
 
 use self::model::{Data, Editor, Tree, join, keeping_time, moved, one_in, pick, scan};
-use self::rules::{Change, Checked, Ended, Request, Rule, State, usage};
+use self::rules::{Change, Checked, Ended, Request, Rule, State, require, usage};
 
 /// Keeps each cluster well within the time limit of its sandbox.
 const SEEDS_PER_CLUSTER: usize = 50;
@@ -43,6 +43,8 @@ enum Event {
     Nights,
     Rival,
     Kill,
+    KillAndNights,
+    FileInUse,
     DiskVanishes,
     SourceRots,
     SourceIsLost,
@@ -53,6 +55,9 @@ struct Night {
     path: PathBuf,
     tree: Tree,
     exclusions: Vec<PathBuf>,
+    cluster: State,
+    /// The cluster's path whose restore was unfinished meanwhile.
+    half_restored: Option<PathBuf>,
 }
 
 /// A `quorumfs` command. Its output goes to files, because its children may outlive it.
@@ -94,8 +99,9 @@ impl Tripwire {
         let wire = Tripwire(File::open(place).expect("open"));
         // SIGIO would end the test, whereas SIGURG is ignored.
         assert_eq!(wire.control(F_SETSIG, libc::SIGURG), 0);
-        // Without a lease, the wire counts as tripped, and the event comes early.
-        wire.control(libc::F_SETLEASE, libc::F_WRLCK);
+        wait_for("nobody has the file open", HANG, || {
+            wire.control(libc::F_SETLEASE, libc::F_WRLCK) == 0
+        });
         wire
     }
 
@@ -137,6 +143,8 @@ struct Judge<'a> {
     random: Random,
     nights: Vec<Night>,
     history: Vec<String>,
+    /// Whether commands run without the capability to change owners.
+    refuses_owners: bool,
 }
 
 impl Judge<'_> {
@@ -144,8 +152,10 @@ impl Judge<'_> {
         let arguments = Vec::from_iter(arguments.iter().map(AsRef::as_ref));
         let output = self.home.join(format!("output-{}", self.history.len()));
         self.history.push(format!("quorumfs backup {arguments:?}"));
-        let mut command = Command::new(binary("quorumfs"));
+        let mut command = Command::new("setpriv");
         command
+            .args(self.refuses_owners.then_some("--bounding-set=-chown"))
+            .arg(binary("quorumfs"))
             .arg("backup")
             .args(arguments)
             .current_dir(&self.home)
@@ -189,6 +199,16 @@ impl Judge<'_> {
         all.map(|one| one["name"].as_str().expect("a name").into())
     }
 
+    fn tokens(&self) -> Vec<Value> {
+        let mut all = self.list("/tokens", None);
+        all.retain(|token| {
+            token["name"]
+                .as_str()
+                .is_some_and(|name| name.starts_with("client-"))
+        });
+        all
+    }
+
     fn root(&self, is_local: bool) -> PathBuf {
         if is_local {
             self.home.join("local")
@@ -209,7 +229,40 @@ impl Judge<'_> {
             let limit = |name: &str| item[name].as_u64().unwrap_or(u64::MAX);
             (path_in(&tree, item), (limit("bytes"), limit("inodes")))
         };
+        let buckets = self.list("/status", Some("public_buckets"));
+        let served = buckets.iter().filter(|bucket| bucket["served"] == true);
+        let text = |item: &Value, field: &str| {
+            item[field]
+                .as_str()
+                .expect("a text")
+                .trim_matches('/')
+                .to_string()
+        };
+        let tokens = self.tokens().into_iter();
+        let tokens = tokens.map(|token| {
+            (
+                text(&token, "name"),
+                (text(&token, "directory"), token["missing"] == false),
+            )
+        });
         State {
+            public: served.map(|bucket| path_in(&tree, bucket)).collect(),
+            tokens: tokens
+                .map(|(name, (path, exists))| {
+                    (
+                        name,
+                        (
+                            if exists {
+                                path_in(&tree, &json!({"path": path}))
+                            } else {
+                                path.into()
+                            },
+                            exists,
+                        ),
+                    )
+                })
+                .collect(),
+            snapshot_settings: self.cluster.http(1).get("/snapshot-settings").json(),
             exclusions: self
                 .list("/snapshot-exclusions", Some("exclusions"))
                 .iter()
@@ -248,26 +301,44 @@ impl Judge<'_> {
             return;
         };
         let (bytes, inodes) = usage(&state.tree, path);
-        let (method, route, body) = match self.random.below(4) {
-            _ if state.exclusions.contains(path) => ("DELETE", "snapshot-exclusions", String::new()),
-            _ if state.quotas.contains_key(path) => ("DELETE", "quota", String::new()),
-            0 | 1 if *path != self.top => ("PUT", "snapshot-exclusions", String::new()),
-            2 => ("PUT", "quota", json!({"inodes": inodes}).to_string()),
-            _ => ("PUT", "quota", json!({"bytes": bytes}).to_string()),
+        let at = |route: &str| url(route, path);
+        let (method, url, body) = match self.random.below(9) {
+            0..=3 if state.exclusions.contains(path) => ("DELETE", at("snapshot-exclusions"), None),
+            0..=3 if state.quotas.contains_key(path) => ("DELETE", at("quota"), None),
+            0..=6 if state.public.contains(path) => ("DELETE", at("public-buckets"), None),
+            0 | 1 if *path != self.top => ("PUT", at("snapshot-exclusions"), None),
+            2 => ("PUT", at("quota"), Some(json!({"inodes": inodes}))),
+            4 | 5 => ("PUT", at("public-buckets"), None),
+            6 | 7 if path.to_str().is_some() => {
+                let name = format!("client-{}.", self.history.len());
+                let token = json!({"name": name, "scope": "write", "mount": true, "directory": path});
+                ("POST", "/tokens".into(), Some(token))
+            }
+            8 => (
+                "PUT",
+                "/snapshot-settings".into(),
+                Some(json!({"cap_percent": 1 + self.random.below(99)})),
+            ),
+            _ => ("PUT", at("quota"), Some(json!({"bytes": bytes}))),
         };
+        let body = body.map_or(String::new(), |body| body.to_string());
         let http = self.cluster.http(1);
-        let status = http.ask(method, &url(route, path), &body).status;
-        self.history
-            .push(format!("{method} {route} {path:?} {body}: {status}"));
+        let status = http.ask(method, &url, &body).status;
+        self.history.push(format!("{method} {url} {body}: {status}"));
         wait_for("the setting is in force", HANG, || {
             let exclusions: Value = http.get("/snapshot-exclusions").json();
             let quotas = self.list("/quotas/", None);
-            exclusions["in_progress"] != true && quotas.iter().all(|quota| quota["counting"] != true)
+            exclusions["in_progress"] != true
+                && self
+                    .tokens()
+                    .iter()
+                    .all(|token| token["ready"] == true || token["missing"] == true)
+                && quotas.iter().all(|quota| quota["counting"] != true)
         });
     }
 
     fn day(&mut self) {
-        if one_in(&mut self.random, 2) {
+        for _ in 0..self.random.below(3) {
             self.change_setting();
         }
         let changes = 1 + self.random.below(5);
@@ -290,7 +361,18 @@ impl Judge<'_> {
         path.map(PathBuf::from).ok_or((Rule::Night, ended.stderr))
     }
 
-    fn night(&mut self) -> Checked {
+    /// Makes as many generations as the job keeps, while `request` is unfinished or has ended.
+    fn nights_beside(&mut self, request: &Request, is_unfinished: bool) -> Checked {
+        let notices = self.cluster.http(1).get("/status").json::<Value>()["health"]["notices"].to_string();
+        require!(
+            !is_unfinished || notices.contains("--abandon"),
+            Unfinished,
+            "the status has only {notices}"
+        );
+        (0..self.keep).try_for_each(|_| self.night(is_unfinished.then(|| request.to.clone())))
+    }
+
+    fn night(&mut self, half_restored: Option<PathBuf>) -> Checked {
         let state = self.state(false);
         let running = self.start(&["run", JOB, "--json"], None);
         let path = self.finish_night(running)?;
@@ -314,6 +396,8 @@ impl Judge<'_> {
             path,
             tree,
             exclusions,
+            cluster: state,
+            half_restored,
         });
         Ok(())
     }
@@ -352,13 +436,20 @@ impl Judge<'_> {
         } else if !is_in_place {
             arguments.push(format!("--to={}", to.display()));
         }
-        let is_newest = self
-            .home
-            .join("disk/latest")
-            .canonicalize()
-            .is_ok_and(|newest| newest == night.path);
-        // Beside a run, only a name says which generation is meant.
-        if !is_newest || event == Event::Nights || one_in(random, 2) {
+        let avoids = |night: &&Night| {
+            night
+                .half_restored
+                .as_ref()
+                .is_some_and(|path| original.starts_with(path))
+        };
+        let default = self
+            .nights
+            .iter()
+            .rfind(|night| !avoids(night))
+            .or(self.nights.last());
+        let is_default = default.is_some_and(|default| default.path == night.path);
+        // A rival would continue the generation of the first restore.
+        if !is_default || event == Event::Rival || one_in(random, 4) {
             arguments.push(format!("--generation={name}"));
         }
         if only.parent().is_some() {
@@ -366,7 +457,12 @@ impl Judge<'_> {
         }
         let overwrite = !one_in(random, 3);
         let delete = overwrite && !is_local && one_in(random, 2);
-        let dry_run = one_in(random, 8);
+        let is_half_restored = night
+            .half_restored
+            .as_ref()
+            .is_some_and(|path| original.starts_with(path) || path.starts_with(&original));
+        // The model does not know what such a generation has.
+        let dry_run = one_in(random, 8) || is_half_restored;
         let flags = [
             ("--overwrite", overwrite),
             ("--delete", delete),
@@ -399,6 +495,9 @@ impl Judge<'_> {
             ancestors,
             is_in_place: to == original && !is_local,
             omitted: omitted.collect(),
+            then: night.cluster.clone(),
+            original,
+            is_half_restored,
             to,
             overwrite,
             delete,
@@ -421,17 +520,46 @@ impl Judge<'_> {
         ))
     }
 
-    /// Starts a restore, and stops it when it opens `source`. Without one, the restore just runs.
-    fn start_paused(&mut self, request: &Request, source: Option<&Path>) -> Running {
+    /// Starts a restore, and stops it when it opens `source`. Without one, the restore just runs. Also returns
+    /// whether it was stopped half-way.
+    fn start_paused(&mut self, request: &Request, source: Option<&Path>) -> (Running, bool) {
         let wire = source.map(Tripwire::new);
         let mut running = self.start(&request.arguments, None);
-        if let Some(wire) = wire {
-            assert!(running.wait(HANG, || wire.is_tripped()), "a restore hangs");
-            running.signal(Signal::SIGSTOP);
-            self.history
-                .push(format!("  paused at {source:?}: {}", wire.is_tripped()));
+        let Some(wire) = wire else {
+            return (running, false);
+        };
+        assert!(running.wait(HANG, || wire.is_tripped()), "a restore hangs");
+        running.signal(Signal::SIGSTOP);
+        self.history
+            .push(format!("  paused at {source:?}: {}", wire.is_tripped()));
+        (running, wire.is_tripped())
+    }
+
+    /// Opens a file of the target for writing or locks it, preferably one that the restore will change.
+    fn use_file(&mut self, request: &Request, live: &Tree) -> Option<(PathBuf, File)> {
+        let files = live
+            .iter()
+            .filter(|(path, found)| matches!(found.data, Data::File(_)) && path.starts_with(&request.to));
+        let differing = files.clone().filter(|(path, found)| {
+            request
+                .selected
+                .get(*path)
+                .is_none_or(|wanted| wanted.data != found.data)
+        });
+        let (path, _) = pick(&mut self.random, files.chain(differing.clone()).chain(differing))?;
+        let writes = one_in(&mut self.random, 2);
+        let place = self.root(request.is_local).join(path);
+        let file = File::options()
+            .read(true)
+            .write(writes)
+            .open(place)
+            .expect("open");
+        if !writes {
+            file.lock_shared().expect("lock");
         }
-        running
+        self.history
+            .push(format!("  {path:?} is in use; for writing: {writes}"));
+        Some((path.clone(), file))
     }
 
     /// Runs a restore while the file `source` is corrupt or missing.
@@ -469,27 +597,26 @@ impl Judge<'_> {
         event: Event,
         live: &Tree,
     ) -> Checked<(Ended, Option<(Request, Ended)>)> {
-        let source = self.any_source(request, live).filter(|_| event != Event::Nothing);
+        let is_disturbed = !matches!(event, Event::Nothing | Event::FileInUse) && !request.is_half_restored;
+        let source = self.any_source(request, live).filter(|_| is_disturbed);
         if let (Event::SourceRots | Event::SourceIsLost, Some(source)) = (event, &source) {
             return Ok((self.restore_from_bad_disk(request, source, event), None));
         }
-        let mut running = self.start_paused(request, source.as_deref());
+        let (mut running, is_paused) = self.start_paused(request, source.as_deref());
+        let is_recorded = is_paused && !request.is_local && !request.dry_run;
         let disk = self.home.join("disk");
         let away = self.home.join("away");
         let mut rival = None;
         match event {
-            Event::Kill => running.signal(Signal::SIGKILL),
+            Event::Kill | Event::KillAndNights => running.signal(Signal::SIGKILL),
             Event::DiskVanishes => fs::rename(&disk, &away).expect("rename"),
             Event::Nights => {
-                // These generations may show half a restore, so the model never selects them.
-                for _ in 0..self.keep {
-                    let mut night = self.start(&["run", JOB, "--json"], None);
-                    if !night.wait(PAUSE_MAX, || false) {
-                        running.signal(Signal::SIGCONT);
-                    }
-                    self.finish_night(night)
-                        .inspect_err(|_| running.signal(Signal::SIGKILL))?;
+                assert!(is_paused || running.wait(HANG, || false), "a restore hangs");
+                if !is_paused {
+                    self.abandon();
                 }
+                self.nights_beside(request, is_recorded)
+                    .inspect_err(|_| running.signal(Signal::SIGKILL))?;
             }
             Event::Rival => {
                 // A file would go into a directory that the first restore has created at its target.
@@ -513,7 +640,7 @@ impl Judge<'_> {
                 }
                 rival = Some((other, second));
             }
-            Event::Nothing | Event::SourceRots | Event::SourceIsLost => {}
+            Event::Nothing | Event::FileInUse | Event::SourceRots | Event::SourceIsLost => {}
         }
         running.signal(Signal::SIGCONT);
         let ended = self.finish(running);
@@ -521,10 +648,105 @@ impl Judge<'_> {
         if event == Event::DiskVanishes {
             fs::rename(&away, &disk).expect("rename");
         }
-        if event == Event::Kill {
+        if matches!(event, Event::Kill | Event::KillAndNights) {
             self.wait_for_mounts();
         }
+        if event == Event::KillAndNights && is_recorded {
+            self.nights_beside(request, true)?;
+        }
         Ok((ended, rival))
+    }
+
+    /// Gives up the unfinished restores, and returns whether there were any.
+    fn abandon(&mut self) -> bool {
+        let notices = self.cluster.http(1).get("/status").json::<Value>()["health"]["notices"].to_string();
+        let is_reported = notices.contains("--abandon");
+        if is_reported {
+            self.must(&["restore", "--abandon"], None);
+        }
+        is_reported
+    }
+
+    /// Checks that the cluster reports a restore that has failed to write an entry, and none that has succeeded.
+    fn check_record(&mut self, request: &Request, ended: &Ended) -> Checked {
+        let is_reported = self.abandon();
+        let has_failed =
+            ended.summary["entries"]["failed"].as_u64() > Some(0) && !request.is_local && !request.dry_run;
+        let has_left_nothing = ended.code == Some(0) || ended.stderr.contains("nothing was");
+        require!(
+            if is_reported {
+                !has_left_nothing
+            } else {
+                !has_failed
+            },
+            Unfinished,
+            "the status reports it: {is_reported}"
+        );
+        Ok(())
+    }
+
+    /// Restores the newest generation to a new disk, which refuses owners or is full at first.
+    fn restore_to_poor_disk(&mut self) -> Checked {
+        let Some(night) = self.nights.iter().rfind(|night| night.half_restored.is_none()) else {
+            return Ok(());
+        };
+        let wanted = night.tree.clone();
+        let generation = format!(
+            "--generation={}",
+            night.path.file_name().expect("a name").display()
+        );
+        let disk = self.home.join("poor");
+        fs::create_dir(&disk).expect("mkdir");
+        let limits = format!(
+            "size={}k,nr_inodes={}",
+            4 << self.random.below(8),
+            3 + self.random.below(12)
+        );
+        self.history.push(format!("the disk has {limits}"));
+        shell(&format!("mount -t tmpfs -o {limits} none '{}'", disk.display()));
+        self.refuses_owners = one_in(&mut self.random, 2);
+        let checked = [false, true].into_iter().try_for_each(|has_space| {
+            if has_space {
+                shell(&format!(
+                    "mount -o remount,size=64m,nr_inodes=9999 '{}'",
+                    disk.display()
+                ));
+            }
+            let running = self.start(&["restore", JOB, "poor/copy", &generation, "--json"], None);
+            let ended = self.finish(running);
+            let found = moved(&scan(&disk), Path::new("copy"), Path::new(""));
+            for (path, entry) in &found {
+                let saved = wanted.get(path).filter(|saved| saved.data == entry.data);
+                let is_right = saved.is_some_and(|saved| {
+                    entry.is_directory() || entry.mode & 0o6000 == 0 || entry.owner == saved.owner
+                });
+                require!(
+                    is_right,
+                    PoorDisk,
+                    "{path:?} is {entry:?}, and in the backup {saved:?}"
+                );
+            }
+            let is_complete = found.len() == wanted.len();
+            require!(
+                if ended.code == Some(0) {
+                    is_complete
+                } else {
+                    !has_space
+                },
+                PoorDisk,
+                "it ended with {:?}, and is complete: {is_complete}",
+                ended.code
+            );
+            require!(
+                ended.stderr.matches("cannot store").count() <= 1,
+                PoorDisk,
+                "it warns more than once"
+            );
+            Ok(())
+        });
+        self.refuses_owners = false;
+        shell(&format!("umount '{}'", disk.display()));
+        checked
     }
 
     fn wait_for_mounts(&self) {
@@ -557,8 +779,8 @@ impl Judge<'_> {
                 }
                 for state in [change.before, change.after] {
                     self.history.push(format!(
-                        "excluded {:?}, quotas {:?}",
-                        state.exclusions, state.quotas
+                        "excluded {:?}, quotas {:?}, public {:?}, tokens {:?}",
+                        state.exclusions, state.quotas, state.public, state.tokens
                     ));
                 }
             })
@@ -570,18 +792,24 @@ impl Judge<'_> {
             self.edit(true, 3, false);
         }
         let before = self.state(is_local);
-        let event = match self.random.below(14) {
+        let event = match self.random.below(18) {
             0 | 1 => Event::Nights,
             2 | 3 => Event::Rival,
             4 | 5 => Event::Kill,
             6 => Event::DiskVanishes,
             7 => Event::SourceRots,
             8 => Event::SourceIsLost,
+            9 | 10 => Event::KillAndNights,
+            11 | 12 => Event::FileInUse,
             _ => Event::Nothing,
         };
         let request = self.any_request(is_local, event, &before.tree);
         self.history.push(format!("during the next restore: {event:?}"));
+        let held = (event == Event::FileInUse)
+            .then(|| self.use_file(&request, &before.tree))
+            .flatten();
         let (ended, rival) = self.disturb(&request, event, &before.tree)?;
+        let held = held.map(|(path, _file)| path);
         let after = self.state(is_local);
         let other = rival.as_ref().map(|(other, _)| other);
         let change = Change {
@@ -591,14 +819,21 @@ impl Judge<'_> {
         };
         self.check(&change, || {
             change.is_honest(&request, &ended, other)?;
+            let is_refused = held.map_or(Ok(false), |held| change.spares(&held, &request, &ended))?;
             match &rival {
                 Some((other, ended)) => change.is_honest(other, ended, Some(&request)),
-                None if event == Event::Nothing => change.is_complete(&request, &ended, &before),
+                None if matches!(event, Event::Nothing | Event::FileInUse) && !is_refused => {
+                    change.is_complete(&request, &ended, &before)
+                }
                 None => Ok(()),
             }
         })?;
-        if !matches!(event, Event::Kill | Event::DiskVanishes) {
+        if matches!(event, Event::Rival | Event::Nights) {
+            self.abandon();
             return Ok(());
+        }
+        if !matches!(event, Event::Kill | Event::KillAndNights | Event::DiskVanishes) {
+            return self.check_record(&request, &ended);
         }
         let running = self.start(&request.arguments, None);
         let ended = self.finish(running);
@@ -609,7 +844,12 @@ impl Judge<'_> {
         self.check(&change, || {
             change.is_honest(&request, &ended, None)?;
             change.is_complete(&request, &ended, &after)
-        })
+        })?;
+        if ended.summary.is_null() {
+            // The killed attempt may have been recorded before it could be refused too.
+            self.abandon();
+        }
+        self.check_record(&request, &ended)
     }
 
     fn run(&mut self) -> Checked {
@@ -620,9 +860,12 @@ impl Judge<'_> {
         let keep = format!("--keep={}", self.keep);
         self.must(&["init", "disk", "--no-timer", &keep], Some(&invitation));
         self.edit(false, 10, true);
+        for _ in 0..self.random.below(3) {
+            self.change_setting();
+        }
         for _ in 0..3 {
             if self.nights.is_empty() || one_in(&mut self.random, 2) {
-                self.night()?;
+                self.night(None)?;
             }
             if one_in(&mut self.random, 8) {
                 self.history.push("cluster: remove everything".into());
@@ -632,13 +875,25 @@ impl Judge<'_> {
             }
             self.restore()?;
         }
+        if one_in(&mut self.random, 3) {
+            self.restore_to_poor_disk()?;
+        }
         Ok(())
     }
 
     /// Leaves the cluster as it was when new.
-    fn clean_up(&self) {
+    fn clean_up(&mut self) {
         self.wait_for_mounts();
+        self.abandon();
         let http = self.cluster.http(1);
+        for token in self.tokens() {
+            http.delete(&format!("/tokens/{}", token["id"].as_str().expect("an ID")))
+                .expect(&[200, 204]);
+        }
+        for bucket in self.list("/status", Some("public_buckets")) {
+            let path = Path::new(bucket["path"].as_str().expect("a path"));
+            http.delete(&url("public-buckets", path)).expect(&[204]);
+        }
         http.delete(&format!("/backups/{JOB}")).expect(&[200, 204]);
         self.wipe(Path::new(""));
         for name in posix::list_xattrs(self.mount).expect("list") {
@@ -685,6 +940,7 @@ fn random_restores_are_right_and_harmless() {
                 random,
                 nights: Vec::new(),
                 history: Vec::new(),
+                refuses_owners: false,
             };
             let checked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| judge.run()));
             if !matches!(checked, Ok(Ok(()))) {

@@ -493,3 +493,50 @@ fn copy_names_its_closed_parent() {
         quorumfs backup restore vault --only home/docs --to home/copy 2>said; test ! -s said",
     );
 }
+
+#[test]
+fn unfinished_restore_keeps_its_generation() {
+    on_mount(
+        "backup-restore-unfinished",
+        "mkdir $m/team $m/other; echo one >$m/team/one; echo two >$m/team/two; set_up vault; quorumfs backup run vault
+        quorumfs backup init --job vault --keep 1 --no-timer; first=$(readlink vault/latest); rm -r $m/team
+        mv vault/$first/files/team/two two; fails abandon quorumfs backup restore vault --only team; mv two vault/$first/files/team
+        quorumfs --json status | grep restore_unfinished
+        quorumfs backup run vault; quorumfs backup run vault; quorumfs backup list vault | grep '/team half restored'
+        fails 'restore of /team was unfinished' quorumfs backup restore vault all; quorumfs backup restore vault part --only other
+        quorumfs backup restore vault copy --only team; grep two copy/two
+        quorumfs backup restore vault --only team; grep two $m/team/two; test -z \"$(quorumfs status | grep abandon)\"
+        rm -r $m/team; quorumfs backup init --job vault --keep 9 --no-timer; quorumfs backup run vault
+        fails \"add --generation $first\" quorumfs backup restore vault --only team
+        rm vault/$first/files/team/two; fails abandon quorumfs backup restore vault --only team --generation $first
+        quorumfs backup restore --abandon --to /team; fails 'no such' quorumfs backup restore vault --only team --abandon",
+    );
+}
+
+#[test]
+fn no_restore_replaces_a_file_in_use() {
+    on_mount(
+        "backup-restore-in-use",
+        "mkdir $m/app; echo old >$m/app/db; echo old >$m/app/other; set_up vault; quorumfs backup run vault; quorumfs snapshot create old
+        echo new >$m/app/db; echo new >$m/app/other; mkdir $m/app/logs; echo new >$m/app/logs/log
+        for file in db logs/log; do
+            for restore in 'restore app --at old' 'backup restore vault --overwrite --delete'; do
+                fails \"$m has '/app/$file' locked\" quorumfs $restore 9>>$m/app/$file
+                fails \"/app/$file' locked\" flock -s $m/app/$file quorumfs $restore
+            done
+        done
+        grep new $m/app/other; quorumfs restore app --at old 9<$m/app/db; grep old $m/app/db
+        quorumfs backup restore vault copy; echo new >copy/app/db
+        fails 'flock. has' flock -s copy/app/db quorumfs backup restore vault copy --overwrite; grep new copy/app/db",
+    );
+}
+
+#[test]
+fn failed_database_gets_no_old_log() {
+    on_mount(
+        "backup-restore-failed-database",
+        "for name in db db-wal db.log; do echo old >$m/$name; done; set_up vault; quorumfs backup run vault
+        echo new >$m/db; echo new >$m/db.log; rm $m/db-wal; flip vault/latest/files/db
+        fails 'outdated log' quorumfs backup restore vault --overwrite; grep new $m/db; grep new $m/db.log; test ! -e $m/db-wal",
+    );
+}

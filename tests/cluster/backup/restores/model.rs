@@ -1,6 +1,6 @@
 //! Trees as plain values, who may read what in them, and the random changes that users make.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fmt;
 use std::fs::{self, File, FileTimes, Permissions};
@@ -21,8 +21,10 @@ const DEFAULT_ACL: &str = "system.posix_acl_default";
 /// A backup stores files of up to half this size without holes.
 const SPARSE_BYTES: u64 = 512 << 10;
 /// Few, so that one name has different kinds over time.
-const NAMES: [&[u8]; 10] = [
+const NAMES: [&[u8]; 12] = [
     b"aa",
+    b"aa",
+    b"aa-wal",
     b"bb",
     b"cc",
     b"dd",
@@ -175,6 +177,14 @@ pub fn scan(root: &Path) -> Tree {
         tree.insert(path, entry);
     }
     tree
+}
+
+/// Whether a visitor of one of the public `buckets` can enter the directory `path`.
+pub fn is_public(tree: &Tree, buckets: &BTreeSet<PathBuf>, path: &Path) -> bool {
+    let mut steps = path.ancestors();
+    let last = steps
+        .find(|step| buckets.contains(*step) || tree.get(*step).is_none_or(|found| found.mode & SEARCH == 0));
+    last.is_some_and(|step| buckets.contains(step))
 }
 
 pub fn one_in(random: &mut Random, count: u64) -> bool {

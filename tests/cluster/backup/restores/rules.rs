@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use super::model::{Data, Entry, READ, SEARCH, Tree, USERS};
+use super::model::{Data, Entry, READ, SEARCH, Tree, USERS, is_public};
 
 /// The rule that a result breaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,6 +32,19 @@ pub enum Rule {
     Counts,
     /// A backup run succeeds, also beside a restore.
     Night,
+    /// Existing directories keep their settings, and new ones get those of the backup.
+    Settings,
+    /// No file becomes public that was private in the backup.
+    Public,
+    /// No log of the backup is written beside a database that stays.
+    OldLog,
+    /// A file that is locked or open for writing stays, and only such a file stops the restore.
+    InUse,
+    /// The cluster reports a restore from its beginning to its success, and no generation that was taken
+    /// meanwhile counts as complete.
+    Unfinished,
+    /// A disk that is full or refuses owners gets only complete files, and all of them once it has space.
+    PoorDisk,
 }
 
 pub type Checked<T = ()> = Result<T, (Rule, String)>;
@@ -44,6 +57,7 @@ macro_rules! require {
         }
     };
 }
+pub(super) use require;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
@@ -52,9 +66,30 @@ pub struct State {
     /// The limits of bytes and inodes.
     pub quotas: BTreeMap<PathBuf, (u64, u64)>,
     pub snapshots: BTreeSet<String>,
+    /// The buckets that anybody can read.
+    pub public: BTreeSet<PathBuf>,
+    /// The directory of each mount token, and whether it still exists.
+    pub tokens: BTreeMap<String, (PathBuf, bool)>,
+    pub snapshot_settings: Value,
 }
 
 impl State {
+    fn settings_of(&self, path: &Path) -> (Option<&(u64, u64)>, bool, bool) {
+        (
+            self.quotas.get(path),
+            self.exclusions.contains(path),
+            self.public.contains(path),
+        )
+    }
+
+    /// Returns the data of the file `path` if anybody can read it.
+    fn served(&self, path: &Path) -> Option<&[u8]> {
+        let file = self.tree.get(path).filter(|file| file.mode & READ != 0)?;
+        file.data
+            .tag()
+            .filter(|_| is_public(&self.tree, &self.public, path.parent().expect("a file")))
+    }
+
     fn is_excluded(&self, path: &Path) -> bool {
         self.exclusions.iter().any(|top| path.starts_with(top))
     }
@@ -84,12 +119,37 @@ pub struct Request {
     pub is_in_place: bool,
     /// The destinations of the directories that were excluded when the generation was made.
     pub omitted: Vec<PathBuf>,
+    /// The cluster when the generation was made, and the selected path in it.
+    pub then: State,
+    pub original: PathBuf,
+    /// Whether the generation was taken during a restore that overlaps the selection.
+    pub is_half_restored: bool,
     pub overwrite: bool,
     pub delete: bool,
     pub dry_run: bool,
 }
 
 impl Request {
+    /// Returns the path from which the selected entry `path` was backed up.
+    fn origin_of(&self, path: &Path) -> PathBuf {
+        super::model::join(
+            &self.original,
+            path.strip_prefix(&self.to).expect("it is selected"),
+        )
+    }
+
+    /// Whether the directory of the selected entry `path`, or that directory itself, was public.
+    fn was_public(&self, path: &Path) -> bool {
+        let origin = self.origin_of(path);
+        let is_directory = self.selected[path].is_directory();
+        let directory = origin.ancestors().nth(usize::from(!is_directory));
+        is_public(
+            &self.then.tree,
+            &self.then.public,
+            directory.expect("a file has a parent"),
+        )
+    }
+
     /// Whether the restore may replace or remove the entry at `path`.
     fn may_replace(&self, path: &Path) -> bool {
         let is_extra = path.starts_with(&self.to) && !self.omitted.iter().any(|top| path.starts_with(top));
@@ -134,7 +194,10 @@ impl Change<'_> {
                 "the tree has changed"
             );
             require!(
-                self.before.exclusions == self.after.exclusions && self.before.quotas == self.after.quotas,
+                self.before.exclusions == self.after.exclusions
+                    && self.before.quotas == self.after.quotas
+                    && self.before.public == self.after.public
+                    && self.before.tokens == self.after.tokens,
                 DryRun,
                 "the settings have changed"
             );
@@ -174,7 +237,91 @@ impl Change<'_> {
                 "{path:?} was {old:?}, and is {new:?}"
             );
         }
+        self.keeps_settings()?;
+        self.publishes_nothing()?;
+        self.writes_no_old_log()?;
         self.is_never_wider()
+    }
+
+    fn keeps_settings(&self) -> Checked {
+        for (path, old) in &self.before.tree {
+            let [before, after] = [self.before, self.after].map(|state| state.settings_of(path));
+            require!(
+                before == after || self.after.tree.get(path).is_none_or(|new| new.inode != old.inode),
+                Settings,
+                "the quota, exclusion and publicity of {path:?} were {before:?}, and are {after:?}"
+            );
+        }
+        require!(
+            self.before.snapshot_settings == self.after.snapshot_settings || self.before.tree.len() == 1,
+            Settings,
+            "the snapshot settings have changed"
+        );
+        Ok(())
+    }
+
+    fn publishes_nothing(&self) -> Checked {
+        for path in self.after.tree.keys() {
+            let served = self.after.served(path);
+            let was_public =
+                |request: &&Request| request.selected.contains_key(path) && request.was_public(path);
+            require!(
+                served.is_none()
+                    || served == self.before.served(path)
+                    || self.requests.iter().any(was_public),
+                Public,
+                "anybody can read {path:?}"
+            );
+        }
+        Ok(())
+    }
+
+    fn writes_no_old_log(&self) -> Checked {
+        let [request] = self.requests else {
+            return Ok(());
+        };
+        let data = |tree: &Tree, path: &Path| {
+            tree.get(path)
+                .map(|entry| entry.data.clone())
+                .filter(|data| data.tag().is_some())
+        };
+        for log in request.selected.keys().filter(|path| path.ends_with("aa-wal")) {
+            let trees = [&self.before.tree, &self.after.tree, &request.selected];
+            let [old, new, wanted] = trees.map(|tree| data(tree, &log.with_file_name("aa")));
+            let stays = old.is_some() && wanted.is_some() && new == old && new != wanted;
+            let [old, new, wanted] = trees.map(|tree| data(tree, log));
+            require!(
+                !stays || new == old || wanted.is_none() || new != wanted,
+                OldLog,
+                "{log:?} was written"
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks a restore during which the file `held` was in use. Returns whether that has stopped it.
+    pub fn spares(&self, held: &Path, request: &Request, ended: &Ended) -> Checked<bool> {
+        let old = &self.before.tree[held];
+        let new = self.after.tree.get(held);
+        require!(
+            new.is_some_and(|new| (new.inode, &new.data) == (old.inode, &old.data)),
+            InUse,
+            "{held:?} is {new:?}"
+        );
+        let is_refused = ended.stderr.contains("locked or open for writing");
+        let mut names = self
+            .before
+            .tree
+            .iter()
+            .filter(|(_, other)| other.inode == old.inode);
+        let is_due = names.any(|(name, _)| name.ancestors().any(|step| request.may_replace(step)));
+        require!(
+            !is_refused || (is_due && ended.code == Some(1) && self.before.tree == self.after.tree),
+            InUse,
+            "it was refused with {:?}",
+            ended.code
+        );
+        Ok(is_refused)
     }
 
     /// Each step of the way to a file needs a precedent of its own. The whole way cannot have one: a restored
@@ -214,6 +361,11 @@ impl Change<'_> {
 
     /// Checks what exit 0 and the summary claim. `rival` ran at the same time, and may have written last.
     pub fn is_honest(&self, request: &Request, ended: &Ended, rival: Option<&Request>) -> Checked {
+        require!(
+            ended.code != Some(0) || !request.is_half_restored,
+            Unfinished,
+            "the generation is half restored"
+        );
         if ended.code == Some(0) && !request.dry_run {
             for (path, wanted) in &request.selected {
                 let found = self.after.tree.get(path).map(|found| &found.data);
@@ -261,7 +413,10 @@ impl Change<'_> {
     /// `before` if it repeats an interrupted one.
     pub fn is_complete(&self, request: &Request, ended: &Ended, start: &State) -> Checked {
         let is_file = |path: &Path| start.tree.get(path).is_some_and(|found| !found.is_directory());
-        if request.to.ancestors().skip(1).any(is_file) || start.is_excluded(&request.to) {
+        if request.to.ancestors().skip(1).any(is_file)
+            || start.is_excluded(&request.to)
+            || request.is_half_restored
+        {
             return Ok(());
         }
         let is_spared = |path: &Path| {
@@ -278,15 +433,36 @@ impl Change<'_> {
         };
         let mut due = request.selected.clone();
         due.retain(|path, _| !start.is_excluded(path));
-        let hindered = Vec::from_iter(
+        let mut hindered = Vec::from_iter(
             due.iter()
                 .filter(|(path, wanted)| is_hindered(path, wanted))
                 .map(|(path, _)| path.clone()),
         );
+        let logs = hindered.iter().filter(|path| path.ends_with("aa"));
+        hindered.extend(Vec::from_iter(logs.map(|path| path.with_file_name("aa-wal"))));
+        let is_withheld = |path: &&PathBuf| {
+            start.public.iter().any(|bucket| path.starts_with(bucket)) && !request.was_public(path)
+        };
+        hindered.extend(Vec::from_iter(due.keys().filter(is_withheld).cloned()));
+        // An entry that stays prevents all deletions, and so whatever needs their names or their quota.
+        let is_in_the_way =
+            |path: &Path, wanted: &Entry| !wanted.is_directory() && usage(&start.tree, path).1 > 1;
+        let keeps_extras = !hindered.is_empty() && ended.code != Some(0);
+        if keeps_extras {
+            let blocked = due.iter().filter(|(path, wanted)| is_in_the_way(path, wanted));
+            let blocked = Vec::from_iter(blocked.map(|(path, _)| path.clone()));
+            hindered.extend(
+                blocked
+                    .iter()
+                    .filter(|path| path.ends_with("aa"))
+                    .map(|path| path.with_file_name("aa-wal")),
+            );
+            hindered.extend(blocked);
+        }
         due.retain(|path, _| !hindered.iter().any(|top| path.starts_with(top)));
 
         let mut result = start.tree.clone();
-        result.retain(|path, _| is_spared(path));
+        result.retain(|path, _| keeps_extras || is_spared(path));
         result.extend(due.clone());
         for step in request.to.ancestors().skip(1) {
             result
@@ -347,7 +523,39 @@ impl Change<'_> {
                 );
             }
         }
+        self.has_settings(request, &ended.summary)?;
         self.is_counted(request, &ended.summary, start)
+    }
+
+    /// Checks the settings of the directories that a successful restore has created, in any of its attempts.
+    fn has_settings(&self, request: &Request, summary: &Value) -> Checked {
+        let is_new = |path: &Path| {
+            let [old, new] = [self.before, self.after]
+                .map(|state| state.tree.get(path).filter(|found| found.is_directory()));
+            !request.is_local && old.is_none() && new.is_some() && request.selected.contains_key(path)
+        };
+        let named = summary["kept_settings"].to_string();
+        for path in request.selected.keys().filter(|path| is_new(path)) {
+            let saved @ (quota, is_excluded, is_public) = request.then.settings_of(&request.origin_of(path));
+            let found = self.after.settings_of(path);
+            let should_be_public = is_public && request.is_in_place;
+            require!(
+                (quota.is_none() || found.0 == quota)
+                    && (found.1 == is_excluded || self.after.is_excluded(path.parent().expect("it is new")))
+                    && (found.2 == should_be_public || (should_be_public && named.contains("public access"))),
+                Settings,
+                "{path:?} has {found:?}, and in the backup {saved:?}"
+            );
+        }
+        for (name, (path, exists)) in &self.after.tokens {
+            let had_it = request.then.tokens.get(name) == Some(&(path.clone(), true));
+            require!(
+                *exists || !request.is_in_place || !is_new(path) || (!had_it && named.contains(name)),
+                Settings,
+                "the token {name} of {path:?} has no directory"
+            );
+        }
+        Ok(())
     }
 
     /// Whether the directory `path` may keep permissions that protect entries which are not from the backup.
@@ -372,10 +580,13 @@ impl Change<'_> {
     }
 
     fn is_exact(&self, request: &Request, due: &Tree) -> Checked {
-        // No hard link can cross a quota or an exclusion.
+        // No hard link can cross a quota, an exclusion or the directory of a mount token.
         let boundaries = |path: &Path| {
             let states = [self.before, self.after].into_iter();
-            let all = states.flat_map(|state| state.quotas.keys().chain(&state.exclusions));
+            let all = states.flat_map(|state| {
+                let scopes = state.tokens.values().map(|(path, _)| path);
+                state.quotas.keys().chain(&state.exclusions).chain(scopes)
+            });
             Vec::from_iter(all.filter(|top| path.starts_with(top)))
         };
         let is_written = |path: &Path| request.overwrite || !self.before.tree.contains_key(path);
