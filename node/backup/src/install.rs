@@ -9,14 +9,13 @@ mod inodes;
 mod lists;
 
 use std::collections::HashSet;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::Path;
 
 use anyhow::{bail, ensure};
 use quorumfs_api::transfer::{Details, Version};
 use quorumfs_local::file_errors::FileContext as _;
-use quorumfs_local::tree::split;
-use rustix::io::Errno;
+use quorumfs_local::tree::{is_rejection, split};
 
 use self::current::{Current, Slot};
 use self::inodes::{Inodes, Placed, Source};
@@ -228,13 +227,4 @@ impl Installer<'_> {
             Placed::Missing => Ok(false),
         }
     }
-}
-
-/// Whether the disk cannot have a name, or the target of a link. sshfs reports a long name as a bad message.
-fn is_rejection(error: &io::Error) -> bool {
-    error.kind() == ErrorKind::InvalidFilename
-        || matches!(
-            Errno::from_io_error(error),
-            Some(Errno::ILSEQ | Errno::INVAL | Errno::BADMSG)
-        )
 }

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use quorumfs_api::transfer::Details;
 use quorumfs_local::tree::Entry;
+pub(super) use quorumfs_local::tree::sets_links;
 use quorumfs_proto::Timestamp;
 use quorumfs_proto::limits::{XATTR_LIST_BYTES_MAX, XATTR_VALUE_BYTES_MAX};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
@@ -122,14 +123,6 @@ pub(super) fn set(details: &Details, entry: &Entry) -> io::Result<()> {
         if_supported(fs::set_permissions(path, mode))?;
     }
     Ok(())
-}
-
-/// Whether [`set`] applies to a symbolic link itself, as tried at the free place `probe`. sshfs would change
-/// the link's target instead.
-pub(super) fn sets_links(probe: &Path) -> bool {
-    let tried = std::os::unix::fs::symlink("absent/absent", probe)
-        .and_then(|()| set(&Details::default(), &Entry::open(probe)?));
-    !tried.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
 pub(super) fn set_mtime(mtime: Timestamp, entry: &Entry) -> io::Result<()> {

@@ -8,14 +8,16 @@
 //! A [`Place`] and an [`Entry`] have short paths below `/proc/self/fd`, so that the standard library's
 //! functions apply to them. Those paths mean nothing to a user, and must not appear in messages.
 
+use std::collections::HashSet;
 use std::ffi::OsStr;
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File, FileTimes, TryLockError};
 use std::io::{self, ErrorKind};
 use std::ops::Deref;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use rustix::fs::{CWD, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
@@ -173,6 +175,37 @@ pub fn relative(path: &Path) -> anyhow::Result<PathBuf> {
         .components()
         .filter(|part| matches!(part, Component::Normal(_)))
         .collect())
+}
+
+/// Returns the status of the entry that a new one at `place` would replace. `names` are those in its directory
+/// that may be replaced, as [`Directory::names`] spells them. Any other entry there is one whose name only the
+/// disk takes for the same, as by its case, and that is a [rejection](is_rejection).
+pub fn occupant(place: &Path, names: &HashSet<Vec<u8>>) -> io::Result<Option<fs::Metadata>> {
+    match if_exists(place.symlink_metadata())? {
+        Some(_) if !names.contains(place.file_name().unwrap_or_default().as_bytes()) => Err(io::Error::new(
+            ErrorKind::InvalidFilename,
+            "its name collides with another there",
+        )),
+        found => Ok(found),
+    }
+}
+
+/// Whether the disk cannot have a name, a size, or the target of a link. sshfs reports a long name as a bad
+/// message.
+pub fn is_rejection(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::InvalidFilename | ErrorKind::FileTooLarge)
+        || matches!(
+            Errno::from_io_error(error),
+            Some(Errno::ILSEQ | Errno::INVAL | Errno::BADMSG)
+        )
+}
+
+/// Whether the metadata of a symbolic link can be set, as tried at the free place `probe`. sshfs would change
+/// the link's target instead.
+pub fn sets_links(probe: &Path) -> bool {
+    let tried = std::os::unix::fs::symlink("absent/absent", probe)
+        .and_then(|()| fs::set_times_nofollow(probe, FileTimes::new().set_modified(UNIX_EPOCH)));
+    !tried.is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
 fn checked(name: &[u8]) -> io::Result<&OsStr> {

@@ -4,12 +4,12 @@
 
 use std::collections::HashSet;
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use quorumfs_local::file_errors::{FileContext as _, if_exists};
-use quorumfs_local::tree::{Directory, Place};
+use quorumfs_local::file_errors::FileContext as _;
+use quorumfs_local::tree::{Directory, Place, occupant};
 
 use crate::local::{below, create_private_dirs, open_up, remove};
 use crate::manifest::Backup;
@@ -74,13 +74,7 @@ impl Slot<'_> {
 
     /// Returns the status of the entry that the step replaces.
     pub(super) fn occupant(&self) -> io::Result<Option<fs::Metadata>> {
-        match if_exists(self.place.symlink_metadata())? {
-            Some(_) if !self.was_taken() => Err(io::Error::new(
-                ErrorKind::InvalidFilename,
-                "its name collides with another there",
-            )),
-            found => Ok(found),
-        }
+        occupant(&self.place, self.replaceable)
     }
 
     /// Renames `from`, which is not a directory, over whatever is here.

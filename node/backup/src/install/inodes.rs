@@ -13,11 +13,10 @@ use std::path::Path;
 
 use quorumfs_api::transfer::{Details, Version};
 use quorumfs_local::file_errors::if_exists;
-use quorumfs_local::tree::{Directory, Entry};
+use quorumfs_local::tree::{Directory, Entry, is_rejection};
 use quorumfs_proto::FileKind;
 
 use super::current::Slot;
-use super::is_rejection;
 use crate::local::{close, copy_sparse, create_special, is_root, remove};
 use crate::manifest::{Backup, Record};
 use crate::metadata;
