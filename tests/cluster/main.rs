@@ -32,6 +32,7 @@ mod admin {
 
 /// Backups and their restores.
 mod backup {
+    mod disks;
     mod jobs;
     mod restores;
     mod transfer;

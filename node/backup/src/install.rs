@@ -21,7 +21,7 @@ use self::current::{Current, Slot};
 use self::inodes::{Inodes, Placed, Source};
 pub(super) use self::lists::publish_lists;
 use self::lists::{Lists, Totals};
-use super::local::{below, create_private_dirs, is_root, remove, shown};
+use super::local::{below, create_private_dirs, remove, shown};
 use super::manifest::{Backup, Record, UNKNOWN};
 use super::records;
 use super::staging::Staging;
@@ -95,7 +95,7 @@ impl Installer<'_> {
                 continue;
             }
             let record = installer.record_of(path, version, known)?;
-            if record.path.is_empty() || (!is_root() && record.details.mode & 0o100 == 0) {
+            if record.path.is_empty() || record.details.mode & 0o100 == 0 {
                 last.push(record);
             } else {
                 installer.set_directory(record)?;

@@ -105,7 +105,7 @@ pub(super) fn create_private(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-/// Creates a symbolic link, a FIFO or a device. Returns `false` if this user may not create the device.
+/// Creates a symbolic link, a FIFO or a device. Returns `false` if the FIFO or device is refused.
 pub(super) fn create_special(
     path: &Path,
     kind: FileKind,
@@ -122,19 +122,27 @@ pub(super) fn create_special(
         FileKind::File | FileKind::Directory | FileKind::Socket => return Ok(false),
     };
     let device = rustix::fs::makedev(device.0, device.1);
-    match rustix::fs::mknodat(CWD, path, kind, Mode::empty(), device) {
-        Err(Errno::PERM) => Ok(false),
-        made => Ok(made.map(|()| true)?),
+    if_supported(rustix::fs::mknodat(CWD, path, kind, Mode::empty(), device).map_err(Into::into))
+}
+
+/// Returns `false` for the errors with which a filesystem or a user namespace refuses an owner, mode, time or
+/// device. sshfs reports each refusal as EACCES.
+pub(super) fn if_supported(result: io::Result<()>) -> io::Result<bool> {
+    match result.as_ref().map_err(Errno::from_io_error) {
+        Err(Some(Errno::PERM | Errno::ACCESS | Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL)) => Ok(false),
+        _ => result.map(|()| true),
     }
 }
 
-/// Lets this user list and change a directory. Returns its earlier permissions, if they had to change.
+/// Lets the owner list and change a directory. Returns its earlier permissions, if they have changed.
 pub(super) fn open_up(directory: &Path, found: &fs::Metadata) -> io::Result<Option<Permissions>> {
-    if is_root() || found.mode() & S_IRWXU == S_IRWXU {
+    if found.mode() & S_IRWXU == S_IRWXU {
         return Ok(None);
     }
-    fs::set_permissions(directory, Permissions::from_mode(found.mode() | S_IRWXU))?;
-    Ok(Some(found.permissions()))
+    // The owner of its parent may have replaced it with a symbolic link.
+    let directory = Directory::at(directory)?;
+    let open = Permissions::from_mode(found.mode() | S_IRWXU);
+    Ok(if_supported(fs::set_permissions(directory.entry().path(), open))?.then(|| found.permissions()))
 }
 
 /// Opens a file that this user owns, temporarily granting read permission if necessary.

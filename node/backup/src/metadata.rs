@@ -1,25 +1,31 @@
 //! Reads, compares and sets the mode, owner, modification time and extended attributes of local files.
 //!
-//! Invariant: [`set`] changes the mode last, so a private entry stays private until it has all its metadata.
+//! What can be stored is tried, and never inferred from the user: root is nobody on sshfs with an ordinary
+//! account, and on NFS with `root_squash`.
+//!
+//! Invariants: [`set`] changes the mode last, so a private entry stays private until it has all its metadata.
+//! An entry gets a setuid or setgid bit only together with its owner.
 
 use std::fs::{self, Permissions};
-use std::io;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use quorumfs_api::transfer::Details;
-use quorumfs_local::tree::Entry;
 pub(super) use quorumfs_local::tree::sets_links;
+use quorumfs_local::tree::{Directory, Entry};
 use quorumfs_proto::Timestamp;
 use quorumfs_proto::limits::{XATTR_LIST_BYTES_MAX, XATTR_VALUE_BYTES_MAX};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
 use rustix::io::Errno;
 
-use super::local::is_root;
+use super::local::{create_private, if_supported, is_root};
 
 pub(super) const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 /// Some filesystems round times to two seconds.
 pub(super) const MTIME_ERROR_S: u64 = 2;
+/// Without its owner, a file with these bits would run as the user who makes the backup.
+const SET_IDS: u32 = 0o6000;
 
 /// Returns the metadata of `entry`.
 pub(super) fn read(entry: &Entry) -> io::Result<Details> {
@@ -50,28 +56,108 @@ pub(super) fn mtime_of(found: &fs::Metadata) -> Timestamp {
     }
 }
 
-/// Returns the mode for a local copy. Without its owner, it loses the setuid and setgid bits; otherwise the
-/// file would run as the user who makes the backup.
-fn mode_for(details: &Details, has_owner: bool) -> u32 {
-    details.mode & if has_owner { 0o7777 } else { 0o1777 }
+/// What this user can store on one disk.
+#[derive(Clone, Copy)]
+pub(super) struct Abilities {
+    /// Whether entries can be given to other users. Otherwise, modes bind this user like any owner.
+    pub(super) owners: bool,
+    /// Whether [`set`] applies to a symbolic link itself.
+    pub(super) links: bool,
+    modes: bool,
+    /// Whether extended attributes outside `user.` and `system.` can be set.
+    privileged_xattrs: bool,
+    /// The maximum by which a stored time falls short.
+    mtime_error_ns: i128,
 }
 
-/// Whether `entry` has `details`, apart from anything that this user or filesystem cannot set.
-pub(super) fn is_at(details: &Details, entry: &Entry) -> io::Result<bool> {
-    let path = entry.path();
-    let found = entry.file().metadata()?;
-    let has_value = |(name, wanted): &(Vec<u8>, Vec<u8>)| match xattr(path, name) {
-        Ok(value) => value == *wanted,
-        Err(Errno::NODATA) => !(is_root() || name.starts_with(b"user.") || name.starts_with(b"system.")),
-        Err(_) => true,
+impl Abilities {
+    pub(super) const ALL: Abilities = Abilities {
+        owners: true,
+        links: true,
+        modes: true,
+        privileged_xattrs: true,
+        mtime_error_ns: 0,
     };
-    Ok(
-        (found.is_symlink() || mode_for(details, is_root()) == found.mode() & 0o7777)
-            && (!is_root() || details.owner == (found.uid(), found.gid()))
-            && details.mtime == mtime_of(&found)
+
+    /// Tries everything on drafts in `directory`. If it cannot have one, only a refusal rules anything out.
+    pub(super) fn probe(directory: &Directory) -> Abilities {
+        Abilities::try_in(directory).unwrap_or_else(|error| Abilities {
+            owners: error.kind() != ErrorKind::PermissionDenied,
+            privileged_xattrs: error.kind() != ErrorKind::PermissionDenied,
+            ..Abilities::ALL
+        })
+    }
+
+    fn try_in(directory: &Directory) -> io::Result<Abilities> {
+        let draft = directory.draft()?;
+        let own = create_private(draft.place())?.metadata()?;
+        let wanted = Details {
+            mode: 0o641,
+            owner: (own.uid() ^ 1, own.gid() ^ 1),
+            // The last moment of two seconds shows the coarsest rounding.
+            mtime: Timestamp {
+                seconds: 1_000_000_001,
+                nanoseconds: 999_999_999,
+            },
+            xattrs: vec![(b"trusted.quorumfs".to_vec(), b"probe".to_vec())],
+            ..Details::default()
+        };
+        let entry = Entry::open(draft.place())?;
+        set(&wanted, &entry)?;
+        let found = entry.file().metadata()?;
+        Ok(Abilities {
+            owners: owner_of(&found) == wanted.owner,
+            links: sets_links(directory.draft()?.place()),
+            modes: found.mode() & 0o7777 == wanted.mode,
+            privileged_xattrs: xattr(entry.path(), &wanted.xattrs[0].0).is_ok(),
+            mtime_error_ns: shortfall_ns(&wanted, &found),
+        })
+    }
+
+    /// Whether `entry` has `details`, apart from anything that cannot be stored.
+    pub(super) fn is_at(&self, details: &Details, entry: &Entry) -> io::Result<bool> {
+        let path = entry.path();
+        let found = entry.file().metadata()?;
+        if found.is_symlink() && !self.links {
+            return Ok(true);
+        }
+        let has_value = |(name, wanted): &(Vec<u8>, Vec<u8>)| match xattr(path, name) {
+            Ok(value) => value == *wanted,
+            Err(Errno::NODATA) => {
+                !(self.privileged_xattrs || name.starts_with(b"user.") || name.starts_with(b"system."))
+            }
+            Err(_) => true,
+        };
+        let mode = found.mode() & 0o7777;
+        let has_owner = details.owner == owner_of(&found);
+        let has_mode =
+            (has_owner && mode == details.mode) || (!self.owners && mode == details.mode & !SET_IDS);
+        let errors_ns = self.mtime_error_ns.min(0)..=self.mtime_error_ns.max(0);
+        Ok((has_mode || !self.modes || found.is_symlink())
+            && (has_owner || !self.owners)
+            && errors_ns.contains(&shortfall_ns(details, &found))
             && details.xattrs.iter().all(has_value)
-            && replaceable_xattrs(path)?.all(|name| details.xattrs.iter().any(|(wanted, _)| *wanted == name)),
-    )
+            && replaceable_xattrs(path)?.all(|name| details.xattrs.iter().any(|(wanted, _)| *wanted == name)))
+    }
+}
+
+/// Like [`Abilities::is_at`], for a disk that has not been probed.
+pub(super) fn is_at(details: &Details, entry: &Entry) -> io::Result<bool> {
+    let assumed = Abilities {
+        owners: is_root(),
+        privileged_xattrs: is_root(),
+        ..Abilities::ALL
+    };
+    assumed.is_at(details, entry)
+}
+
+fn owner_of(found: &fs::Metadata) -> (u32, u32) {
+    (found.uid(), found.gid())
+}
+
+fn shortfall_ns(wanted: &Details, found: &fs::Metadata) -> i128 {
+    (i128::from(wanted.mtime.seconds) - i128::from(found.mtime())) * 1_000_000_000
+        + (i128::from(wanted.mtime.nanoseconds) - i128::from(found.mtime_nsec()))
 }
 
 /// Whether `entry` has all of `details`, so that the side file need not have them.
@@ -80,7 +166,7 @@ pub(super) fn is_stored(details: &Details, entry: &Entry) -> io::Result<bool> {
     let found = entry.file().metadata()?;
     let has_value = |(name, wanted): &(Vec<u8>, Vec<u8>)| xattr(path, name).as_ref() == Ok(wanted);
     Ok((found.is_symlink() || details.mode == found.mode() & 0o7777)
-        && details.owner == (found.uid(), found.gid())
+        && details.owner == owner_of(&found)
         && details.mtime == mtime_of(&found)
         && details.xattrs.iter().all(has_value))
 }
@@ -91,17 +177,21 @@ pub(super) fn set(details: &Details, entry: &Entry) -> io::Result<()> {
     let path = entry.path();
     let found = entry.file().metadata()?;
     let (user, group) = details.owner;
-    // A change of owner also removes capabilities, so it precedes the attributes.
-    let has_owner = is_root()
-        && (details.owner == (found.uid(), found.gid())
-            || if_supported(std::os::unix::fs::chown(path, Some(user), Some(group)))?);
-    let mut mode = found.mode() & 0o7777;
-    // An ordinary user can change extended attributes only with write permission.
-    if !is_root() && !found.is_symlink() && mode & 0o200 == 0 {
+    let has_set_ids = details.mode & SET_IDS != 0;
+    // A change of owner also removes capabilities, so it precedes the attributes. A mount may show an owner
+    // that a file does not have, or ignore a change, so the setuid bit needs both signs.
+    let may_set_ids = (has_set_ids || details.owner != owner_of(&found))
+        && if_supported(std::os::unix::fs::chown(path, Some(user), Some(group)))?
+        && has_set_ids
+        && details.owner == owner_of(&entry.file().metadata()?);
+    let mut mode = found.mode() & 0o1777;
+    let present = Vec::from_iter(replaceable_xattrs(path)?);
+    // An owner can change extended attributes only with write permission.
+    if !found.is_symlink() && mode & 0o200 == 0 && !(present.is_empty() && details.xattrs.is_empty()) {
         mode |= 0o200;
         if_supported(fs::set_permissions(path, Permissions::from_mode(mode)))?;
     }
-    for name in replaceable_xattrs(path)? {
+    for name in present {
         // One that stays, such as a public access block, must not be absent for a moment.
         let wanted = details.xattrs.iter().find(|(wanted, _)| *wanted == name);
         if wanted.is_none_or(|(_, value)| xattr(path, &name).as_ref() != Ok(value)) {
@@ -119,8 +209,12 @@ pub(super) fn set(details: &Details, entry: &Entry) -> io::Result<()> {
     }
     set_mtime(details.mtime, entry)?;
     if !found.is_symlink() {
-        let mode = Permissions::from_mode(mode_for(details, has_owner));
-        if_supported(fs::set_permissions(path, mode))?;
+        let mode = if may_set_ids {
+            details.mode
+        } else {
+            details.mode & !SET_IDS
+        };
+        if_supported(fs::set_permissions(path, Permissions::from_mode(mode & 0o7777)))?;
     }
     Ok(())
 }
@@ -159,14 +253,6 @@ fn acl_with_mode(acl: &[u8], mode: u32) -> Vec<u8> {
         entry[2] = (mode >> shift & 0o7) as u8;
     }
     acl
-}
-
-/// Returns `false` for the errors with which a filesystem or a user namespace rejects an owner, mode or time.
-fn if_supported(result: io::Result<()>) -> io::Result<bool> {
-    match result.as_ref().map_err(Errno::from_io_error) {
-        Err(Some(Errno::PERM | Errno::OPNOTSUPP | Errno::INVAL)) => Ok(false),
-        _ => result.map(|()| true),
-    }
 }
 
 fn xattr(path: &Path, name: &[u8]) -> Result<Vec<u8>, Errno> {

@@ -1,12 +1,13 @@
 //! The side file `attributes`: the metadata of entries that the destination cannot store, such as large
-//! extended attributes, or owners and devices without root. Each line is a JSON object. A later line for a
-//! path replaces an earlier one.
+//! extended attributes, or owners and devices that it refuses. Each line is a JSON object. A later line for
+//! a path replaces an earlier one.
 
 use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 use quorumfs_api::transfer::Details;
+use quorumfs_local::output::complain;
 use quorumfs_proto::{FileKind, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -30,6 +31,13 @@ struct Saved {
     device: (u32, u32),
     /// Percent-encoded names with values in base64.
     xattrs: BTreeMap<String, String>,
+}
+
+/// Tells the user that the side file has the metadata of `example`.
+pub(super) fn mention(example: &str) {
+    complain!(
+        "this disk cannot store all metadata of some entries, such as {example}; it is saved in `{NAME}`, for `quorumfs backup restore`"
+    );
 }
 
 /// Returns the line for `path`. Without metadata, it cancels earlier lines.

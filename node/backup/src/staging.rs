@@ -19,11 +19,13 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorumfs_api::transfer::Version;
 use quorumfs_local::file_errors::if_exists;
+use quorumfs_local::tree::Directory;
 use quorumfs_proto::FileKind;
 use serde::{Deserialize, Serialize};
 
 use super::local::{close, copy_sparse, create_private, create_private_dirs, remove, sync};
 use super::manifest::Record;
+use super::metadata::Abilities;
 use super::records;
 
 const JOURNAL: &str = "journal";
@@ -67,6 +69,7 @@ impl Journal {
 
 pub(super) struct Staging {
     pub(super) dir: PathBuf,
+    pub(super) abilities: Abilities,
     journal: Mutex<Journal>,
 }
 
@@ -124,6 +127,7 @@ impl Staging {
         }
         Ok(Staging {
             dir: dir.to_path_buf(),
+            abilities: Abilities::probe(&Directory::open(dir)?),
             journal: Mutex::new(journal),
         })
     }
@@ -259,7 +263,11 @@ impl Staging {
         if if_exists(place.metadata())?.is_none_or(|found| self.is_shared(inode, &found)) {
             return Ok(None);
         }
-        let file = File::options().read(true).write(true).open(place)?;
+        let file = match File::options().read(true).write(true).open(place) {
+            // An interrupted run has given it its final mode.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(None),
+            opened => opened?,
+        };
         Ok((file.metadata()?.nlink() == 1).then_some(file))
     }
 

@@ -92,7 +92,7 @@ pub(super) struct Findings {
     pub(super) omissions: Omissions,
 }
 
-/// The directories that an ordinary user had to open up, and their backup. Dropping this closes them again.
+/// The directories that had to be opened up, and their backup. Dropping this closes them again.
 #[derive(Default)]
 pub(super) struct OpenedUp(pub(super) Vec<(Vec<u8>, Permissions)>, PathBuf);
 
@@ -217,6 +217,7 @@ impl Survey<'_> {
             return Ok(None);
         };
         if let Some(opened_up) = &mut self.opened_up
+            && !self.staging.abilities.owners
             && let Some(permissions) = open_up(&place, &found)?
         {
             opened_up.0.push((path.to_vec(), permissions));
@@ -347,7 +348,11 @@ impl Survey<'_> {
 
     fn has_details(&self, record: &Record, place: &Path, found: &fs::Metadata) -> io::Result<bool> {
         Ok(!self.may_be_newer(found)
-            || (found.is_file() && metadata::is_at(&record.details, &Entry::open(place)?)?))
+            || (found.is_file()
+                && self
+                    .staging
+                    .abilities
+                    .is_at(&record.details, &Entry::open(place)?)?))
     }
 
     fn is_intact(&self, record: &Record, place: &Path, found: &fs::Metadata, out: &mut Output) -> bool {

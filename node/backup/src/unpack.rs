@@ -32,8 +32,9 @@ use tar::{Entry, EntryType};
 use super::base::{Base, Unusable};
 use super::local::{
     BLOCK_BYTES, copy_ranges, copy_sparse, create_private, create_private_dirs, create_special,
-    has_own_filesystem, is_root, is_zero, kind_of, open_own, open_up, remove, sync,
+    has_own_filesystem, is_zero, kind_of, open_own, open_up, remove, sync,
 };
+use super::metadata::Abilities;
 use super::s3_list::S3List;
 use super::{metadata, side_file};
 
@@ -63,6 +64,7 @@ pub struct Tree {
     /// The original mtime of `files`, saved if the staging directory is inside it and therefore changes it.
     top_mtime: Option<SystemTime>,
     removal: Removal,
+    abilities: Abilities,
     /// Directories whose timestamps and permissions are set at the end, once all their entries are written.
     directories: Vec<(PathBuf, Details)>,
     /// The paths to remove at the end of the stream.
@@ -89,6 +91,7 @@ impl Tree {
             remove(&staging)?;
         }
         Ok(Tree {
+            abilities: Abilities::probe(&Directory::open(&staging.with_file_name(""))?),
             s3_list: S3List::new(&dir)?,
             has_side_file: dir.join(side_file::NAME).try_exists()?,
             top: Directory::open(&dir)?,
@@ -163,11 +166,7 @@ impl Tree {
             .finish()
             .context("cannot write the list of S3 metadata")?;
         if let Some(path) = &self.first_unstored {
-            complain!(
-                "this filesystem cannot store all metadata of some entries, such as {}; it is saved in `{}`, for `quorumfs backup restore`",
-                path.display(),
-                side_file::NAME
-            );
+            side_file::mention(&path.to_string_lossy());
         }
         if self.skipped > 0 {
             complain!(
@@ -197,8 +196,7 @@ impl Tree {
             return Ok(());
         }
         self.has_side_file = true;
-        // Without root, no entry has its owner.
-        if !is_stored && is_root() {
+        if !is_stored {
             self.first_unstored.get_or_insert_with(|| path.to_path_buf());
         }
         let saved = (!is_stored).then_some((kind_of(&place.symlink_metadata()?), details));
@@ -239,7 +237,10 @@ impl Tree {
             .note(&member.path_bytes(), kind.is_dir(), metadata.s3.as_deref())?;
         let found = place.symlink_metadata().ok();
         let was_directory = found.as_ref().is_some_and(fs::Metadata::is_dir);
-        if was_directory && let Some(found) = &found {
+        if was_directory
+            && !self.abilities.owners
+            && let Some(found) = &found
+        {
             open_up(&place, found)?;
         }
         if found.is_some() && was_directory != kind.is_dir() {
@@ -249,8 +250,8 @@ impl Tree {
         if kind.is_dir() {
             if !was_directory {
                 create_private_dirs(&place)?;
-                // Root needs no permissions, so even a killed receiver leaves the directory with its own.
-                if is_root() {
+                // Where modes do not bind this user, even a killed receiver leaves the directory with its own.
+                if self.abilities.owners {
                     metadata::set(&metadata, &tree::Entry::open(&place)?)?;
                 }
             }
@@ -330,7 +331,7 @@ impl Tree {
     fn reuse(&self, place: &Path, path: &Path, metadata: &Details) -> anyhow::Result<()> {
         let found = place.metadata()?;
         // The base may be hard-linked into older generations of the backup (`cp -al`), which must not change.
-        if found.nlink() > 1 && !metadata::is_at(metadata, &tree::Entry::open(place)?)? {
+        if found.nlink() > 1 && !self.abilities.is_at(metadata, &tree::Entry::open(place)?)? {
             return Ok(copy_sparse(place, path)?.sync_data()?);
         }
         fs::hard_link(place, path)?;
@@ -387,7 +388,7 @@ impl Tree {
             EntryType::Link => {
                 let first = self.place(&self.inside(&target)?)?;
                 // A hard link to a device that was skipped.
-                if !is_root() && first.symlink_metadata().is_err() {
+                if (self.skipped > 0 || !self.abilities.owners) && first.symlink_metadata().is_err() {
                     return Ok(false);
                 }
                 fs::hard_link(first, path)?;
@@ -409,7 +410,12 @@ impl Tree {
             }
             other => bail!("the stream contains an entry of the unsupported type {other:?}"),
         }
-        metadata::set(metadata, &tree::Entry::open(path)?)?;
+        let entry = tree::Entry::open(path)?;
+        // A reused file may be part of an older generation, which must not even gain what it lacks.
+        let is_final = entry.file().metadata()?.nlink() > 1 && self.abilities.is_at(metadata, &entry)?;
+        if !is_final && (self.abilities.links || !kind.is_symlink()) {
+            metadata::set(metadata, &entry)?;
+        }
         Ok(true)
     }
 }

@@ -291,7 +291,7 @@ fn side_file_restores_privileged_metadata() {
 
 /// Runs `text` with a cluster of one node that is mounted at `$m`.
 #[track_caller]
-fn on_mount(name: &str, text: &str) -> String {
+pub(super) fn on_mount(name: &str, text: &str) -> String {
     let sandbox = Sandbox::light(name);
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let mount = cluster.mount();

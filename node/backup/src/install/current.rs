@@ -27,7 +27,7 @@ impl Current {
     pub(super) fn open(backup: &Backup, path: &[u8]) -> io::Result<Current> {
         let place = backup.place(path)?;
         let directory = Directory::at(&place)?;
-        open_up(directory.entry().path(), &directory.entry().file().metadata()?)?;
+        open_up(&place, &directory.entry().file().metadata()?)?;
         Ok(Current {
             others: HashSet::from_iter(directory.names()?),
             place: below(&backup.files, path),

@@ -17,7 +17,7 @@ use quorumfs_local::tree::{Directory, Entry, is_rejection};
 use quorumfs_proto::FileKind;
 
 use super::current::Slot;
-use crate::local::{close, copy_sparse, create_special, is_root, remove};
+use crate::local::{close, copy_sparse, create_special, remove};
 use crate::manifest::{Backup, Record};
 use crate::metadata;
 use crate::staging::Staging;
@@ -48,8 +48,6 @@ pub(super) struct Inodes<'a> {
     earlier: &'a Backup,
     staging: &'a Staging,
     is_in_place: bool,
-    /// Whether the metadata of a symbolic link can be set. sshfs would change the link's target instead.
-    sets_links: bool,
     /// The local inodes in use. Two files of the snapshot must not share one, even if both have its data.
     claimed: HashSet<u64>,
     /// The inodes with several names that have their final metadata.
@@ -63,7 +61,6 @@ impl<'a> Inodes<'a> {
             earlier,
             staging,
             is_in_place: earlier.dir == dir,
-            sets_links: metadata::sets_links(&staging.dir.join("probe")),
             claimed: HashSet::new(),
             linked: HashSet::new(),
         }
@@ -73,7 +70,7 @@ impl<'a> Inodes<'a> {
     pub(super) fn set_directory(&self, record: &Record, place: &Path) -> io::Result<bool> {
         let details = self.local_details(record);
         let directory = Directory::at(place)?;
-        if !self.is_in_place || !metadata::is_at(&details, directory.entry())? {
+        if !self.is_in_place || !self.staging.abilities.is_at(&details, directory.entry())? {
             metadata::set(&details, directory.entry())?;
         }
         metadata::is_stored(&record.details, directory.entry())
@@ -140,8 +137,8 @@ impl<'a> Inodes<'a> {
         })
     }
 
-    /// Returns the metadata for the local entry. An ordinary user must be able to read a generation without
-    /// changing it.
+    /// Returns the metadata for the local entry. A user whom modes bind must be able to read a generation
+    /// without changing it.
     fn local_details<'r>(&self, record: &'r Record) -> Cow<'r, Details> {
         let needed = if record.version.kind == FileKind::Directory {
             0o500
@@ -149,7 +146,7 @@ impl<'a> Inodes<'a> {
             0o400
         };
         let mut details = Cow::Borrowed(&record.details);
-        if !is_root() && !self.is_in_place && details.mode & needed != needed {
+        if !self.staging.abilities.owners && !self.is_in_place && details.mode & needed != needed {
             details.to_mut().mode |= needed;
         }
         details
@@ -160,7 +157,7 @@ impl<'a> Inodes<'a> {
         let kind = record.version.kind;
         remove(place)?;
         let is_created = create_special(place, kind, &record.details.target, record.details.device)?;
-        if is_created && (self.sets_links || kind != FileKind::Symlink) {
+        if is_created && (self.staging.abilities.links || kind != FileKind::Symlink) {
             metadata::set(&self.local_details(record), &Entry::open(place)?)?;
         }
         Ok(is_created)
@@ -191,7 +188,7 @@ impl<'a> Inodes<'a> {
             let is_own = self.claimed.insert(found.ino());
             // A copy could not store more of the metadata.
             let is_final = (from == Source::EarlierBackup && !record.is_stored)
-                || metadata::is_at(&details, &Entry::open(&source)?)?;
+                || self.staging.abilities.is_at(&details, &Entry::open(&source)?)?;
             if is_own && is_final && found.nlink() <= SHARED_LINKS_MAX {
                 return Ok(());
             }

@@ -10,15 +10,13 @@ use quorumfs_local::output::complain;
 use quorumfs_proto::FileKind;
 
 use crate::description::MANIFEST;
-use crate::local::{is_root, remove, shown};
+use crate::local::{remove, shown};
 use crate::manifest::Record;
 use crate::records::Writer;
 use crate::{s3_list, side_file};
 
 /// The lists are written under [`draft_of`] these names.
 const LISTS: [&str; 3] = [MANIFEST, side_file::NAME, s3_list::COMPLETE];
-/// The maximum number of entries for which the side file is mentioned.
-const WARNINGS_MAX: u64 = 10;
 
 fn draft_of(dir: &Path, list: &str) -> PathBuf {
     dir.join(format!("{list}.new"))
@@ -52,7 +50,7 @@ pub(super) struct Lists {
     side_file: Writer,
     s3_list: Writer,
     totals: Totals,
-    unstored: u64,
+    has_warned: bool,
 }
 
 impl Lists {
@@ -63,7 +61,7 @@ impl Lists {
             side_file: side_file?,
             s3_list: s3_list?,
             totals: Totals::default(),
-            unstored: 0,
+            has_warned: false,
         })
     }
 
@@ -94,27 +92,14 @@ impl Lists {
         self.totals.rejected.push(path.to_vec());
     }
 
+    /// Mentions the side file, once in a run.
     pub(super) fn warn_unless_stored(&mut self, record: &Record) {
-        // Without root, no entry has its owner.
-        if is_root() && !record.is_stored {
-            self.unstored += 1;
-            if self.unstored <= WARNINGS_MAX {
-                complain!(
-                    "this filesystem cannot store all metadata of {}; it is saved in `{}`, for `quorumfs backup restore`",
-                    shown(&record.path),
-                    side_file::NAME
-                );
-            }
+        if !record.is_stored && !std::mem::replace(&mut self.has_warned, true) {
+            side_file::mention(&shown(&record.path));
         }
     }
 
     pub(super) fn finish(self) -> io::Result<Totals> {
-        if self.unstored > WARNINGS_MAX {
-            complain!(
-                "the same applies to {} more entries",
-                self.unstored - WARNINGS_MAX
-            );
-        }
         for list in [self.manifest, self.side_file, self.s3_list] {
             list.finish()?;
         }
