@@ -132,7 +132,7 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Verify(wanted) => return verify::run(&node()?, &wanted.path, json),
         Command::Ls(wanted) => ls::run(&node()?, wanted, json)?,
         Command::Du(wanted) => du::run(&node()?, &wanted.directory, wanted.fresh, json)?,
-        Command::Get(wanted) => get::run(&node()?, &wanted.path, wanted.file.as_deref())?,
+        Command::Get(wanted) => return get::run(&node()?, &wanted.path, wanted.file.as_deref()),
         Command::Put(wanted) => put::run(&node()?, &wanted.file, &wanted.path)?,
         Command::Share(wanted) => share::run(&node()?, wanted, json)?,
         Command::Rm(wanted) => rm::run(&node()?, wanted)?,

@@ -5,14 +5,17 @@ mod unpack;
 
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 
 use anyhow::{bail, ensure};
 use clap::Args;
 use quorumfs_api::files::{MODE_HEADER, NOTICE_HEADER};
 use quorumfs_api_client::{Node, encoded, has_error_code};
+use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::complain;
 use quorumfs_local::progress;
+use quorumfs_local::tree::is_rejection;
 use reqwest::Method;
 use reqwest::blocking::Response;
 
@@ -26,7 +29,7 @@ pub struct GetArgs {
 }
 
 /// Downloads `path` to `to`, or to standard output.
-pub fn run(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<()> {
+pub fn run(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<ExitCode> {
     let to = to.filter(|to| to.as_os_str() != "-");
     if path.is_empty() || path.ends_with('/') {
         return get_directory(node, path, to);
@@ -54,20 +57,25 @@ pub fn run(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<()> {
     let mode = header(&response, MODE_HEADER).and_then(|text| u32::from_str_radix(text, 8).ok());
     let mtime = header(&response, "last-modified").and_then(|text| httpdate::parse_http_date(text).ok());
     let original = save::Original { mode, mtime };
-    save::save(&mut bar.wrap_read(response), &to, &original).or_cannot("write", &to)
+    let saved = save::save(&mut bar.wrap_read(response), &to, &original);
+    // A missing or forbidden destination is the command's failure, and not a fault of this entry.
+    match saved.as_ref().map_err(|error| error.downcast_ref()) {
+        Err(Some(error)) if is_rejection(error) => Ok(attention_if(!unpack::unless_rejected(saved, &to)?)),
+        _ => saved.map(|()| ExitCode::SUCCESS).or_cannot("write", &to),
+    }
 }
 
 fn header<'a>(response: &'a Response, name: &str) -> Option<&'a str> {
     response.headers().get(name)?.to_str().ok()
 }
 
-fn print(mut response: Response) -> anyhow::Result<()> {
+fn print(mut response: Response) -> anyhow::Result<ExitCode> {
     io::copy(&mut response, &mut io::stdout().lock())?;
-    Ok(())
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Like `cp -r`: downloads into `to` if it is an existing directory, and otherwise creates `to` as the copy.
-fn get_directory(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<()> {
+fn get_directory(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<ExitCode> {
     let response = node.send(&Method::GET, &format!("/archive/{}", encoded(path)))?;
     if let Some(excluded) = response.headers().get("quorumfs-excluded") {
         complain!(
@@ -83,12 +91,18 @@ fn get_directory(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<(
         return print(response);
     };
     let notice = header(&response, NOTICE_HEADER).map(String::from);
-    let top = unpack::unpack(progress::of_bytes(None).wrap_read(response), to).or_cannot("copy to", to)?;
+    let (top, skipped) =
+        unpack::unpack(progress::of_bytes(None).wrap_read(response), to).or_cannot("copy to", to)?;
     if let Some(notice) = notice.map(|name| top.join(name)).filter(|notice| notice.exists()) {
         bail!(
             "the copy lacks files or folders that the token may not read, as {} says",
             notice.display()
         );
     }
-    Ok(())
+    if skipped > 0 {
+        complain!(
+            "entries skipped, with everything below them: {skipped}; rename them, or choose another disk"
+        );
+    }
+    Ok(attention_if(skipped > 0))
 }

@@ -1,7 +1,8 @@
 //! Writes a download to a local file.
 //!
 //! Invariant: an existing file stays intact until the complete download is on disk, unless its directory is
-//! not writable or the path refers to an open file descriptor, such as `/dev/stdout`.
+//! not writable or the path refers to an open file descriptor, such as `/dev/stdout`. A new file gets its name
+//! only when it is complete.
 
 use std::fs::File;
 use std::io::{self, Read, Seek as _};
@@ -10,7 +11,10 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use anyhow::Context as _;
+use quorumfs_local::tree::Directory;
 use tempfile::NamedTempFile;
+
+use super::unpack::{remove_abandoned, require_own_name};
 
 /// The attributes of the downloaded file.
 #[derive(Default)]
@@ -26,28 +30,44 @@ pub(super) fn save(content: &mut impl Read, to: &Path, original: &Original) -> a
     let is_descriptor = ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"]
         .iter()
         .any(|prefix| to.starts_with(prefix));
-    if is_descriptor || !to.is_file() {
-        let is_new = !to.exists();
-        let mode = original.mode.unwrap_or(0o666) & 0o777;
-        let mut file = File::options()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(mode)
-            .open(to)?;
-        write(content, &mut file)?;
-        if is_new && original.mode.is_some() {
-            // This undoes the umask, on a filesystem that has modes.
-            let _ = file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(mode));
-        }
-    } else {
+    if is_descriptor {
+        write(content, &mut File::create(to)?)?;
+    } else if to.is_file() {
+        require_own_name(to)?;
         replace(content, to, original)?;
+    } else if to.symlink_metadata().is_ok() {
+        write(content, &mut create(to, original)?)?;
+    } else {
+        let directory = Directory::open(&std::path::absolute(to)?.with_file_name(""))?;
+        remove_abandoned(&directory, &directory.names().unwrap_or_default());
+        let draft = directory.draft()?;
+        let mut file = create(draft.place(), original)?;
+        // Otherwise, another download would take the draft for an abandoned one.
+        let _ = file.try_lock();
+        write(content, &mut file)?;
+        draft.publish(to)?;
     }
     if let Some(mtime) = original.mtime.filter(|_| !is_descriptor && to.is_file()) {
         // Only its owner may set the time of a file.
         let _ = File::open(to).and_then(|file| file.set_modified(mtime));
     }
     Ok(())
+}
+
+fn create(to: &Path, original: &Original) -> io::Result<File> {
+    let is_new = !to.exists();
+    let mode = original.mode.unwrap_or(0o666) & 0o777;
+    let file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(mode)
+        .open(to)?;
+    if is_new && original.mode.is_some() {
+        // This undoes the umask, on a filesystem that has modes.
+        let _ = file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(mode));
+    }
+    Ok(file)
 }
 
 fn replace(content: &mut impl Read, to: &Path, original: &Original) -> anyhow::Result<()> {

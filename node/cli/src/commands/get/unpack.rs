@@ -1,139 +1,275 @@
-//! Unpacks the archive of a directory, possibly over an earlier copy.
+//! Unpacks the archive of a directory, possibly over an earlier copy. An entry that the disk rejects is named
+//! and skipped.
 //!
-//! Invariant: nothing is written through a symbolic link. The earlier copy may contain a link where the
+//! Invariants: nothing is written through a symbolic link. The earlier copy may contain a link where the
 //! archive now has a file or directory, and anyone with write access to the source could have chosen its
-//! target. When a regular file replaces another, the old file stays intact until the new one is complete.
+//! target. A file gets its name only when it is complete, and replaces only an entry of exactly that name.
 
-use std::borrow::Cow;
-use std::fs::{self, File, Permissions};
+use std::collections::{HashMap, HashSet};
+use std::fs::{self, File, FileTimes, Permissions};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::{anyhow, ensure};
+use anyhow::{Context as _, ensure};
 use nix::libc::{S_IRWXU, S_ISGID};
-use quorumfs_local::file_errors::{FileContext as _, if_exists};
+use quorumfs_local::file_errors::FileContext as _;
+use quorumfs_local::output::{complain, printable};
 use quorumfs_local::tar_members::TarStream;
-use quorumfs_local::tree::{Directory, Draft, Place};
+use quorumfs_local::tree::{Directory, Draft, Entry, Place, is_rejection, occupant, sets_links};
+use tar::Header;
 
-/// An unpacked directory, with the attributes to set once all its entries are written.
-struct Unpacked {
-    path: PathBuf,
-    mode: u32,
-    mtime: Option<SystemTime>,
-}
+/// Names the entry at `path` if `result` says that the disk cannot have it, and passes on any other error.
+/// Returns whether the entry was written.
+pub fn unless_rejected(result: anyhow::Result<()>, path: &Path) -> anyhow::Result<bool> {
+    use ErrorKind::{AlreadyExists, IsADirectory, NotFound, PermissionDenied, TooManyLinks, Unsupported};
 
-impl Unpacked {
-    fn finish(&self, place: &Path) -> io::Result<()> {
-        let timed = self
-            .mtime
-            .map_or(Ok(()), |mtime| File::open(place)?.set_modified(mtime));
-        let inherited = place.metadata()?.permissions().mode() & S_ISGID;
-        match timed.and_then(|()| fs::set_permissions(place, Permissions::from_mode(self.mode | inherited))) {
-            // The directory already existed and belongs to another user.
-            Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
-            done => done,
-        }
-    }
+    // exFAT reports a forbidden character as a missing file, and a link as forbidden or unsupported.
+    let concerns_entry = |error: &&io::Error| {
+        is_rejection(error)
+            || matches!(
+                error.kind(),
+                AlreadyExists | IsADirectory | NotFound | PermissionDenied | TooManyLinks | Unsupported
+            )
+    };
+    let cause = result
+        .as_ref()
+        .err()
+        .and_then(anyhow::Error::downcast_ref::<io::Error>);
+    let Some(reason) = cause.filter(concerns_entry) else {
+        return result.map(|()| true).or_cannot("write", path);
+    };
+    complain!(
+        "skipped {}, because the disk rejects it ({reason})",
+        printable(&path.to_string_lossy())
+    );
+    Ok(false)
 }
 
 /// Unpacks the single top-level directory in `stream`. Like `cp -r`, places it inside `to` if that exists,
-/// and otherwise names it `to`. Returns its path.
-pub fn unpack(stream: impl Read, to: &Path) -> anyhow::Result<PathBuf> {
-    let mut directories;
+/// and otherwise names it `to`. Returns its path, and the number of skipped entries.
+pub fn unpack(stream: impl Read, to: &Path) -> anyhow::Result<(PathBuf, usize)> {
+    let mut stream = TarStream::new(stream);
+    let mut members = stream.members()?;
+    let first = members.next().context("the archive is empty")??;
+    let name = PathBuf::from_iter(&*first.path()?);
+    ensure!(
+        first.header().entry_type().is_dir() && name.file_name() == Some(name.as_os_str()),
+        "{} is outside the downloaded directory",
+        name.display()
+    );
     let path = if to.exists() {
-        directories = unpack_into(stream, to)?;
-        to.join(&directories[0].path)
+        to.join(&name)
     } else {
-        // Unpack into a temporary directory, so that the copy appears atomically.
-        let beside = tempfile::tempdir_in(std::path::absolute(to)?.parent().unwrap_or(to))?;
-        directories = unpack_into(stream, beside.path())?;
-        fs::rename(beside.path().join(&directories[0].path), to)?;
         to.to_path_buf()
     };
-    // Set directory modes last, children first, because a mode may deny the owner access.
-    let top = Directory::at(&path)?;
-    while let Some(directory) = directories.pop() {
-        let below_top: PathBuf = directory.path.components().skip(1).collect();
-        directory.finish(top.below(below_top.as_os_str().as_bytes())?.entry().path())?;
-    }
-    Ok(path)
-}
-
-fn place_of(dir: &Directory, path: &Path) -> io::Result<Place> {
-    dir.place(PathBuf::from_iter(path).as_os_str().as_bytes())
-}
-
-/// Unpacks `stream` into `to`, and returns the archive's directories, parents first. There is at least one.
-fn unpack_into(stream: impl Read, to: &Path) -> anyhow::Result<Vec<Unpacked>> {
-    let dir = Directory::open(to)?;
-    let mut directories = Vec::<Unpacked>::new();
-    for member in TarStream::new(stream).members()? {
-        let mut member = member?;
-        let path = member.path()?.into_owned();
-        let kind = member.header().entry_type();
-        // Attributes are later applied by path relative to the first directory, so it must be the only
-        // top-level entry.
-        let is_in_top = match directories.first() {
-            Some(top) => path.starts_with(&top.path),
-            None => kind.is_dir() && path.components().count() == 1,
-        };
+    // A new copy gets its name only at the end, so that the command can be repeated.
+    let built = if to.exists() {
         ensure!(
-            is_in_top,
-            "{} is outside the downloaded directory",
+            !path.is_symlink(),
+            "{} is a symbolic link; specify its target instead, or remove it",
             path.display()
         );
-        let place = place_of(&dir, &path).or_cannot("write", &path)?;
-        let found = if_exists(place.symlink_metadata()).or_cannot("write", &path)?;
-        if !kind.is_dir() {
-            let draft = found.map(|_| place.directory().draft()).transpose()?;
-            let new = draft.as_ref().map_or(&*place, Draft::place);
-            let first = member.link_name()?.map(Cow::into_owned);
-            match first.filter(|_| kind.is_hard_link()) {
-                Some(first) => fs::hard_link(place_of(&dir, &first)?, new).or_cannot("write", &path)?,
-                // The library's messages contain the place.
-                None => drop(member.unpack(new).map_err(|error| {
-                    let text = format!("{:#}", anyhow!(error));
-                    anyhow!(text.replace(&*new.to_string_lossy(), &to.join(&path).to_string_lossy()))
-                })?),
-            }
-            draft
-                .map_or(Ok(()), |draft| draft.replace(&place))
-                .or_cannot("write", &path)?;
-            continue;
-        }
-        if place.is_symlink() {
-            ensure!(
-                !directories.is_empty(),
-                "{} is a symbolic link; specify its target instead, or remove it",
-                to.join(PathBuf::from_iter(&path)).display()
-            );
-            fs::remove_file(&place)?;
-        }
-        let mode = member.header().mode()? & 0o777;
-        fs::create_dir_all(&place).or_cannot("create", &path)?;
-        let present = place.metadata()?.permissions().mode();
-        // A new private directory must not be open to others while it is filled.
-        let is_new = !found.is_some_and(|found| found.is_dir());
-        let open = S_IRWXU
-            | if is_new {
-                mode | (present & S_ISGID)
-            } else {
-                present
-            };
-        if open != present {
-            fs::set_permissions(
-                Directory::at(&place)?.entry().path(),
-                Permissions::from_mode(open),
-            )?;
-        }
-        let mtime = UNIX_EPOCH.checked_add(Duration::from_secs(member.header().mtime()?));
-        directories.push(Unpacked { path, mode, mtime });
+        path.clone()
+    } else {
+        let beside = std::path::absolute(to)?.with_file_name("");
+        tempfile::Builder::new()
+            .prefix("quorumfs-incomplete-")
+            .permissions(Permissions::from_mode(S_IRWXU))
+            .tempdir_in(beside)?
+            .keep()
+    };
+    let created = require_own_name(&built).and_then(|()| make_directory(&built));
+    if !unless_rejected(created.map_err(Into::into), &path)? {
+        return Ok((path, 1));
     }
-    ensure!(!directories.is_empty(), "the archive is empty");
-    Ok(directories)
+    let mut copy = Unpacker {
+        top: Directory::at(&built)?,
+        name,
+        directories: Vec::new(),
+        replaceable: HashMap::new(),
+        skipped: HashSet::new(),
+    };
+    copy.enter(PathBuf::new(), first.header())?;
+    let mut unpacked = members.try_for_each(|member| copy.take(&mut member?, &path));
+    if unpacked.is_ok() && built != path {
+        unpacked = fs::rename(&built, &path).map_err(Into::into);
+    }
+    let finished = copy.finish_directories();
+    unpacked.with_context(|| {
+        format!(
+            "the copy is incomplete; what has arrived is in {}",
+            built.display()
+        )
+    })?;
+    finished?;
+    Ok((path, copy.skipped.len()))
+}
+
+/// Fails if the disk has an entry at `path` only because it takes another name for the same.
+pub fn require_own_name(path: &Path) -> io::Result<()> {
+    if path.symlink_metadata().is_err() {
+        return Ok(());
+    }
+    match Directory::open(&std::path::absolute(path)?.with_file_name("")).and_then(|parent| parent.names()) {
+        Ok(names) => occupant(path, &HashSet::from_iter(names)).map(drop),
+        // A drop box cannot be listed.
+        Err(_) => Ok(()),
+    }
+}
+
+/// Removes the drafts among `names` that a killed download has left. An empty one may not be locked yet.
+pub fn remove_abandoned(directory: &Directory, names: &[Vec<u8>]) {
+    for name in names.iter().filter(|name| Draft::is_name(name)) {
+        if let Ok(Some((place, found))) = directory.find(name)
+            && found.is_file()
+            && found.len() > 0
+        {
+            let _ = Draft::remove_abandoned(&place);
+        }
+    }
+}
+
+/// A copy that is being written. Its paths are relative to its top.
+struct Unpacker {
+    top: Directory,
+    /// The top's name in the archive.
+    name: PathBuf,
+    /// Parents first, with the mode and times to set once all their entries are written.
+    directories: Vec<(PathBuf, u32, FileTimes)>,
+    /// The names that each of them had before the download.
+    replaceable: HashMap<PathBuf, HashSet<Vec<u8>>>,
+    skipped: HashSet<PathBuf>,
+}
+
+impl Unpacker {
+    fn relative(&self, path: &Path) -> anyhow::Result<PathBuf> {
+        let below = path
+            .strip_prefix(&self.name)
+            .ok()
+            .filter(|below| below.file_name().is_some());
+        below
+            .map(PathBuf::from_iter)
+            .with_context(|| format!("{} is outside the downloaded directory", path.display()))
+    }
+
+    fn place(&self, path: &Path) -> io::Result<Place> {
+        self.top.place(path.as_os_str().as_bytes())
+    }
+
+    fn is_skipped(&self, path: &Path) -> bool {
+        path.ancestors().any(|part| self.skipped.contains(part))
+    }
+
+    /// Writes or skips `member`. Messages name the top `shown_top`.
+    fn take(&mut self, member: &mut tar::Entry<'_, impl Read>, shown_top: &Path) -> anyhow::Result<()> {
+        let path = self.relative(&member.path()?)?;
+        if !self.is_skipped(&path) && !unless_rejected(self.write(&path, member), &shown_top.join(&path))? {
+            self.skipped.insert(path);
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, path: &Path, member: &mut tar::Entry<'_, impl Read>) -> anyhow::Result<()> {
+        let names = path.parent().and_then(|parent| self.replaceable.get(parent));
+        let place = self.place(path)?;
+        let found = occupant(&place, names.context("the archive lacks its directory")?)?;
+        let kind = member.header().entry_type();
+        if kind.is_dir() {
+            if found.is_some_and(|found| found.is_symlink()) {
+                fs::remove_file(&place)?;
+            }
+            make_directory(&place)?;
+            return Ok(self.enter(path.to_path_buf(), member.header())?);
+        }
+        let draft = place.directory().draft()?;
+        let target = member.link_name()?.unwrap_or_default().into_owned();
+        if kind.is_hard_link() {
+            let first = self.relative(&target)?;
+            // Its name may lead to the file with which it has collided.
+            ensure!(!self.is_skipped(&first), io::Error::from(ErrorKind::NotFound));
+            fs::hard_link(self.place(&first)?, draft.place())?;
+        } else if kind.is_symlink() {
+            std::os::unix::fs::symlink(target, draft.place())?;
+            if sets_links(place.directory().draft()?.place()) {
+                let _ = fs::set_times_nofollow(draft.place(), times_of(member.header())?);
+            }
+        } else {
+            write_file(member, &draft)?;
+        }
+        Ok(match found {
+            Some(_) => draft.replace(&place),
+            None => draft.publish(&place),
+        }?)
+    }
+
+    /// Prepares the existing directory at `path` for its entries.
+    fn enter(&mut self, path: PathBuf, header: &Header) -> io::Result<()> {
+        let directory = self.top.below(path.as_os_str().as_bytes())?;
+        let present = directory.entry().file().metadata()?.permissions().mode();
+        if present & S_IRWXU != S_IRWXU {
+            let _ = fs::set_permissions(
+                directory.entry().path(),
+                Permissions::from_mode(present | S_IRWXU),
+            );
+        }
+        let mode = (header.mode()? & 0o777) | (present & S_ISGID);
+        self.directories.push((path.clone(), mode, times_of(header)?));
+        let names = directory.names()?;
+        remove_abandoned(&directory, &names);
+        self.replaceable.insert(path, HashSet::from_iter(names));
+        Ok(())
+    }
+
+    /// Sets the modes of the directories, children first, because a mode may deny the owner access.
+    fn finish_directories(&self) -> io::Result<()> {
+        for (path, mode, times) in self.directories.iter().rev() {
+            set_status(
+                self.top.below(path.as_os_str().as_bytes())?.entry(),
+                *mode,
+                *times,
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Creates a directory unless there is one. It stays private while it is filled.
+fn make_directory(place: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(S_IRWXU).create(place)
+}
+
+fn write_file(member: &mut tar::Entry<'_, impl Read>, draft: &Draft) -> io::Result<()> {
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(draft.place())?;
+    // Otherwise, another download would take the draft for an abandoned one.
+    let _ = file.try_lock();
+    if io::copy(member, &mut file)? != member.size() {
+        return Err(io::Error::other("the download has ended early"));
+    }
+    let entry = Entry::new(file);
+    set_status(
+        &entry,
+        member.header().mode()? & 0o777,
+        times_of(member.header())?,
+    );
+    entry.close()
+}
+
+fn times_of(header: &Header) -> io::Result<FileTimes> {
+    let mtime = UNIX_EPOCH.checked_add(Duration::from_secs(header.mtime()?));
+    Ok(mtime.into_iter().fold(FileTimes::new(), FileTimes::set_modified))
+}
+
+/// Sets what it can: the disk may have no modes, or a directory may belong to another user.
+fn set_status(entry: &Entry, mode: u32, times: FileTimes) {
+    let _ = fs::set_times(entry.path(), times);
+    let _ = fs::set_permissions(entry.path(), Permissions::from_mode(mode));
 }
 
 #[cfg(test)]
@@ -168,5 +304,12 @@ mod tests {
         unpack(&stream[..3_000], to.path()).unwrap_err();
         assert_eq!(fs::read(top.join("file")).unwrap(), [7; 5_000]);
         assert_eq!(top.read_dir().unwrap().count(), 1);
+
+        // The stream breaks in the header after the file.
+        let broken = [&stream[..6_144], b"x"].concat();
+        let error = unpack(&broken[..], &top.join("new")).unwrap_err().to_string();
+        let kept = Path::new(error.split_once("is in ").unwrap().1);
+        assert_eq!(fs::read(kept.join("file")).unwrap(), [7; 5_000]);
+        assert!(!top.join("new").exists());
     }
 }
