@@ -35,6 +35,10 @@ struct Saved {
 
 /// Tells the user that the side file has the metadata of `example`.
 pub(super) fn mention(example: &str) {
+    // An ordinary user expects no owners to be stored, and cron would mail this every night.
+    if !nix::unistd::geteuid().is_root() {
+        return;
+    }
     complain!(
         "this disk cannot store all metadata of some entries, such as {example}; it is saved in `{NAME}`, for `quorumfs backup restore`"
     );
