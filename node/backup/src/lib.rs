@@ -49,7 +49,7 @@ pub use generations::{Destination, Generation, find, generations, newest};
 pub use omissions::{Excluded, Omissions};
 pub use pull::{OtherFilesystem, Outcome, Pull, overview, pull_into, url_of};
 pub use restore::{
-    Mode, Restore, Restored, abandon_restores, choose, restore_into_cluster, restore_locally,
+    Mode, Restore, Restored, abandon_restores, choose, is_in_use, restore_into_cluster, restore_locally,
     unfinished_restores,
 };
 pub use retention::Retention;

@@ -10,7 +10,6 @@ use std::os::unix::fs::{
     FileExt as _, FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
 };
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use nix::libc::{O_NOFOLLOW, S_IRWXU};
@@ -25,11 +24,6 @@ use rustix::io::Errno;
 /// An aligned block of this many zeros is stored as a hole.
 pub(super) const BLOCK_BYTES: usize = 64 << 10;
 pub(super) static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
-
-pub(super) fn is_root() -> bool {
-    static IS_ROOT: LazyLock<bool> = LazyLock::new(|| nix::unistd::geteuid().is_root());
-    *IS_ROOT
-}
 
 pub(super) fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(BLOCK_BYTES).all(|block| ZEROS.starts_with(block))

@@ -12,14 +12,13 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use quorumfs_api::transfer::Details;
-pub(super) use quorumfs_local::tree::sets_links;
-use quorumfs_local::tree::{Directory, Entry};
+use quorumfs_local::tree::{Directory, Entry, sets_links};
 use quorumfs_proto::Timestamp;
 use quorumfs_proto::limits::{XATTR_LIST_BYTES_MAX, XATTR_VALUE_BYTES_MAX};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
 use rustix::io::Errno;
 
-use super::local::{create_private, if_supported, is_root};
+use super::local::{create_private, if_supported};
 
 pub(super) const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 /// Some filesystems round times to two seconds.
@@ -139,16 +138,6 @@ impl Abilities {
             && details.xattrs.iter().all(has_value)
             && replaceable_xattrs(path)?.all(|name| details.xattrs.iter().any(|(wanted, _)| *wanted == name)))
     }
-}
-
-/// Like [`Abilities::is_at`], for a disk that has not been probed.
-pub(super) fn is_at(details: &Details, entry: &Entry) -> io::Result<bool> {
-    let assumed = Abilities {
-        owners: is_root(),
-        privileged_xattrs: is_root(),
-        ..Abilities::ALL
-    };
-    assumed.is_at(details, entry)
 }
 
 fn owner_of(found: &fs::Metadata) -> (u32, u32) {

@@ -44,6 +44,7 @@ use self::plan::Plan;
 use self::settings::Settings;
 use self::source::Source;
 use self::target::Target;
+pub use self::users::is_in_use;
 use self::write::Writer;
 use super::generations::Generation;
 use super::local::{below, shown};

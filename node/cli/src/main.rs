@@ -24,7 +24,7 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use clap::FromArgMatches as _;
 use quorumfs_api_client::Node;
-use quorumfs_local::exit_codes::FAILED;
+use quorumfs_local::exit_codes::{ATTENTION, FAILED};
 use quorumfs_local::output::{complain, is_unprintable};
 
 use arguments::{Arguments, Command, Purpose, reject_empty_values};
@@ -44,7 +44,11 @@ fn main() -> ExitCode {
     match (result, flushed) {
         (Err(error), _) | (_, Err(error)) if !is_closed_pipe(&error) => {
             complain!("{error:#}");
-            ExitCode::from(FAILED)
+            ExitCode::from(if quorumfs_backup::is_in_use(&error) {
+                ATTENTION
+            } else {
+                FAILED
+            })
         }
         (result, _) => result.unwrap_or(ExitCode::SUCCESS),
     }

@@ -10,7 +10,6 @@ mod publicity;
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, Permissions};
-use std::io;
 
 use quorumfs_api::transfer::Details;
 
@@ -23,7 +22,6 @@ use super::sharing::{Origins, Space};
 use super::source::Source;
 use super::target::Target;
 use crate::connection::Progress;
-use crate::local::open_up;
 
 pub(super) const HAS_ENTRIES: &str =
     "a directory with entries exists there; move it away first, or use --delete";
@@ -187,14 +185,6 @@ impl<'a> Plan<'a> {
     /// Returns the selected directory whose copy is at `path`.
     pub(super) fn directory(&self, path: &[u8]) -> Option<&Item> {
         self.group(path)?.own.as_ref()
-    }
-
-    /// Lets this user change the directory `path` until the plan is dropped. Returns whether that was
-    /// necessary.
-    pub(super) fn open_up(&mut self, path: &[u8]) -> io::Result<bool> {
-        let directory = self.target.root.below(path)?;
-        let earlier = open_up(directory.entry().path(), &directory.entry().file().metadata()?)?;
-        Ok(earlier.is_some_and(|earlier| self.opened_up.insert(path.to_vec(), earlier).is_none()))
     }
 
     pub(super) fn items(&self) -> impl Iterator<Item = &Item> {

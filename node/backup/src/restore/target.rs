@@ -22,7 +22,7 @@ use super::source::Source;
 use crate::description::is_in_generation;
 use crate::generations::Generation;
 use crate::local::{child, sync};
-use crate::metadata::mtime_of;
+use crate::metadata::{Abilities, mtime_of, set_mtime};
 use crate::omissions::{decoded, rest_of, without_slash};
 
 pub(super) struct Target<'a> {
@@ -34,6 +34,7 @@ pub(super) struct Target<'a> {
     /// The length of the selected path in the backup.
     top_bytes: usize,
     pub(super) storage: Storage<'a>,
+    pub(super) abilities: Abilities,
 }
 
 /// What holds the target, and thus what a restore can rely on.
@@ -100,8 +101,13 @@ impl<'a> Target<'a> {
         if rest.is_empty() && !source.is_directory() {
             rest = split(&source.top).1;
         }
+        let root = Directory::open(&root_name).or_cannot("open", &root_name)?;
+        let mtime = mtime_of(&root.entry().file().metadata()?);
+        let abilities = Abilities::probe(&root);
+        let _ = set_mtime(mtime, root.entry());
         Ok(Target {
-            root: Directory::open(&root_name).or_cannot("open", &root_name)?,
+            root,
+            abilities,
             to: rest.to_vec(),
             root_name,
             top_bytes: source.top.len(),
@@ -133,6 +139,7 @@ impl<'a> Target<'a> {
             root,
             to,
             root_name: "/".into(),
+            abilities: Abilities::ALL,
             top_bytes: source.top.len(),
             storage: Storage::Cluster(InCluster {
                 cluster,

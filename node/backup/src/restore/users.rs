@@ -8,7 +8,7 @@ use anyhow::bail;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use quorumfs_api::restores::{ReplacedFile, ReplacedFiles};
-use quorumfs_api_client::encoded;
+use quorumfs_api_client::{encoded, has_error_code};
 use quorumfs_local::output::printable;
 use quorumfs_local::tree::Entry;
 use quorumfs_proto::query::FILES_ASKED_MAX;
@@ -26,6 +26,14 @@ const PATH_BYTES_MAX: usize = 128 << 10;
 
 /// A path in the target, and the status of the file there.
 type Found = (Vec<u8>, fs::Metadata);
+
+#[derive(Debug, derive_more::Display)]
+struct InUse(String);
+
+/// Whether a restore, from a backup or a snapshot, has failed only because a file is in use.
+pub fn is_in_use(error: &anyhow::Error) -> bool {
+    error.is::<InUse>() || has_error_code(error, "file_in_use")
+}
 
 pub(super) fn require_none(plan: &Plan) -> anyhow::Result<()> {
     let target = plan.target;
@@ -84,10 +92,10 @@ fn require_unused(target: &Target, files: &[Found]) -> anyhow::Result<()> {
     });
     let locked = || files.iter().find(|(path, _)| is_locked(target, path));
     if let Some((user, (path, _))) = local.or_else(|| Some(("another process".into(), locked()?))) {
-        bail!(
+        bail!(InUse(format!(
             "{user} has {} locked or open for writing, so nothing was restored; stop it, and repeat the restore",
             target.shown(path)
-        );
+        )));
     }
     Ok(())
 }

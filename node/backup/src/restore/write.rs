@@ -46,8 +46,6 @@ pub(super) struct Writer<'a, 'b> {
     errors: Vec<(Vec<u8>, String)>,
     /// Whether one of them has a cause that no deletion removes.
     has_lasting_error: bool,
-    /// Whether the current pass has removed the cause of one, by opening up a directory.
-    has_opened_up: bool,
     /// The error after which nothing more can be written.
     fatal: Option<anyhow::Error>,
     /// The directories that cannot be created. Their paths may lead to other directories.
@@ -74,7 +72,6 @@ impl<'a, 'b> Writer<'a, 'b> {
             plan,
             errors: Vec::new(),
             has_lasting_error: false,
-            has_opened_up: false,
             fatal: None,
             absent: HashSet::new(),
             unrestored: BTreeSet::new(),
@@ -139,19 +136,18 @@ impl<'a, 'b> Writer<'a, 'b> {
         Ok(())
     }
 
-    /// Tries all pending entries, and returns whether another pass may get further.
+    /// Tries all pending entries, and returns whether any of them is no longer pending.
     fn pass(&mut self, pass: Pass) -> bool {
         let mut groups = std::mem::take(&mut self.plan.groups);
         let before = pending_in(&groups);
         self.errors.clear();
         self.has_lasting_error = false;
-        self.has_opened_up = false;
         for group in &mut groups {
             if self.write_directory(group) {
                 self.write_files(group, pass);
             }
         }
-        let has_progress = self.has_opened_up || pending_in(&groups) < before;
+        let has_progress = pending_in(&groups) < before;
         self.plan.groups = groups;
         has_progress
     }
@@ -237,11 +233,6 @@ impl<'a, 'b> Writer<'a, 'b> {
             _ if error.is::<Final>() => item.state = self.plan.fail(&path, &error),
             Some(ErrorKind::StorageFull | ErrorKind::ReadOnlyFilesystem | ErrorKind::NotConnected) => {
                 self.fatal = Some(error.context(format!("cannot write {}", self.target.shown(&path))));
-            }
-            // Behind sshfs, even root is bound by modes, although access(2) says otherwise.
-            Some(ErrorKind::PermissionDenied) if self.plan.open_up(split(&path).0).unwrap_or(false) => {
-                self.errors.push((path, format!("{error:#}")));
-                self.has_opened_up = true;
             }
             Some(ErrorKind::QuotaExceeded) => {
                 item.is_over_quota = true;

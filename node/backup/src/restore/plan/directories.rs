@@ -7,14 +7,13 @@ use anyhow::{bail, ensure};
 use quorumfs_api::transfer::Details;
 use quorumfs_api_client::files::ATTACHMENTS;
 use quorumfs_local::tree::{Draft, Entry, Place, split};
-use rustix::fs::{Access, AtFlags, CWD};
 
 use super::Action::{Add, Replace, Update};
 use super::Outcome::{Added, Equal, Failed, Kept, Own, Replaced, Skipped};
 use super::State::{Done, Planned};
 use super::entries::Listed;
 use super::{COLLIDES, Extra, Group, Item, Plan, State};
-use crate::local::child;
+use crate::local::{child, open_up};
 use crate::metadata;
 use crate::omissions::rest_of;
 use crate::restore::sharing::Space;
@@ -154,12 +153,12 @@ impl Plan<'_> {
             mtime: live.mtime,
             ..access::keeping_block(saved, &live)
         };
-        let is_same = metadata::is_at(&wanted, &entry)?;
-        let needed = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
+        let is_same = self.target.abilities.is_at(&wanted, &entry)?;
         if self.options.mode == Mode::Write
-            && rustix::fs::accessat(CWD, entry.path(), needed, AtFlags::EACCESS).is_err()
+            && !self.target.abilities.owners
+            && let Some(permissions) = open_up(entry.path(), &found)?
         {
-            self.open_up(path)?;
+            self.opened_up.insert(path.clone(), permissions);
         }
         if (!is_same && access::is_unfinished(&live, saved)) || (path.is_empty() && self.claims_root) {
             return Ok(Planned(Update));

@@ -157,7 +157,7 @@ impl Plan<'_> {
         if !self.has_content(record, &place, &entry)? {
             return Ok(self.differs(&path));
         }
-        let is_exact = metadata::is_at(&record.details, &entry)?
+        let is_exact = self.target.abilities.is_at(&record.details, &entry)?
             && link.is_none()
             && (found.nlink() == 1 || self.claimed.insert(found.ino()));
         if is_exact {

@@ -39,7 +39,7 @@ impl Writer<'_, '_> {
             return Ok(Done(Replaced));
         }
         let draft = live.draft()?;
-        let (entry, is_intact) = self.create(live, &draft, record)?;
+        let (entry, is_intact) = self.create(&draft, record)?;
         ensure!(
             is_intact || item.state == Planned(Add),
             Final("it is corrupt in the backup, so the existing entry stays; try another generation".into())
@@ -83,8 +83,8 @@ impl Writer<'_, '_> {
         })
     }
 
-    /// Creates the entry `record` as a `draft` in `live`. Also returns whether its data is intact.
-    fn create(&self, live: &Directory, draft: &Draft, record: &Record) -> anyhow::Result<(Entry, bool)> {
+    /// Creates the entry `record` as a `draft`. Also returns whether its data is intact.
+    fn create(&self, draft: &Draft, record: &Record) -> anyhow::Result<(Entry, bool)> {
         if let Some(origin) = self
             .plan
             .origins
@@ -126,10 +126,7 @@ impl Writer<'_, '_> {
             );
             (entry, true)
         };
-        let is_settable = record.version.kind != FileKind::Symlink
-            || self.target.storage.stores_any_status()
-            || metadata::sets_links(live.draft()?.place());
-        if is_settable {
+        if record.version.kind != FileKind::Symlink || self.target.abilities.links {
             metadata::set(&record.details, &entry)?;
         }
         Ok((entry, is_intact))
