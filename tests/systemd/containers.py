@@ -29,6 +29,23 @@ MAKE_IMAGE = """
 mkdir -p /tmp/image/bin; cd /tmp/image; cp /bin/busybox bin
 for library in $(ldd bin/busybox 2>/dev/null | grep -o '/[^ ]*'); do cp --parents $library .; done
 chroot . /bin/busybox --install -s /bin; tar -cf ../image.tar ."""
+SOCKET = "/run/docker/plugins/quorumfs.sock"
+# The essentials of what Quadlet generates, which Debian 12 lacks. Nothing repeats a failed start.
+UNIT = f"""[Unit]
+Wants=network-online.target
+After=network-online.target
+[Service]
+Delegate=yes
+KillMode=mixed
+ExecStart=podman run --name site --replace --rm {BOX.replace("data:", "site:")} sh -c 'touch /data/started; exec sleep 9999'
+ExecStop=podman rm --force --ignore site
+[Install]
+WantedBy=multi-user.target
+"""
+# The plugin starts only once the unit has run Podman.
+LATE_PLUGIN = """[Service]
+ExecStartPre=sh -c 'until systemctl is-failed site || ss -Hxl src /run/docker/plugins/quorumfs.sock | grep "LISTEN *[1-9]"; do sleep 0.1; done'
+"""
 FAULTS = ("power cut", "cut link", "shutdown")
 ADD_POSTGRES = """
 cd /tmp/image; mkdir -p etc usr/bin; mkdir -m 1777 tmp; install -d -m 700 -o 999 data; echo postgres:x:999:999::/:/bin/sh >etc/passwd
@@ -83,6 +100,9 @@ class Containers:
     def share(self) -> None:
         engine = self.engine
         self.one.run(f"{engine} run -d --name app --restart always {BOX} sleep 9999; {engine} exec app sh -c 'echo one >/data/file'")
+        has_started, said = self.other.attempt(f"{engine} run --rm {BOX} true")
+        assert not has_started and "quorumfs volume access data shared" in said, said
+        self.node.run("quorumfs volume access data shared")
         self.other.run(f"{engine} run --rm {BOX} sh -c 'echo other >>/data/file'")
         self.one.run(f"{engine} cp app:/bin/busybox /tmp/copy; systemctl restart quorumfs-volumes")
         self.one.run(f"{engine} run -d --name once {BOX} sleep 9999")
@@ -131,6 +151,36 @@ class Containers:
         self.one.wait_for(f"{self.engine} exec app grep other /data/file")
         self.one.wait_for(f"{self.engine} exec inside grep other file")
 
+    def start_unit(self) -> None:
+        """A unit that is not ordered after the plugin starts at boot, at its first attempt. With the manual's order, a shutdown releases
+        the volume."""
+        self.other.run("podman volume create --driver quorumfs site")
+        self.other.run("cat >/etc/systemd/system/site.service; systemctl enable site", UNIT)
+        self.other.run("mkdir /etc/systemd/system/quorumfs-volumes.service.d; cd $_; cat >late.conf", LATE_PLUGIN)
+        self.other.shut_down()
+        self.other.boot()
+        self.other.connect()
+        self.other.wait_for("systemctl is-failed site || podman exec site test -e /data/started")
+        self.other.run("systemctl is-active site; rm -r /etc/systemd/system/quorumfs-volumes.service.d")
+        order = re.findall("^After=.*", self.example("[Container]"), re.MULTILINE)[0]
+        self.other.run(f"sed -i '/^.Unit.$/a {order}' /etc/systemd/system/site.service; systemctl daemon-reload; systemctl disable site")
+        self.other.shut_down()
+        self.one.run(f"podman volume reload; podman run --rm {BOX.replace('data:', 'site:')} test -e /data/started")
+        self.other.boot()
+        self.other.connect()
+
+    def stop_plugin(self) -> None:
+        """The socket ends with the plugin, also with one that cannot start, because Docker would wait for it."""
+        is_gone = f"test ! -e {SOCKET} && ! systemctl is-active quorumfs-volumes"
+        self.other.wait_for("systemctl is-active quorumfs-volumes")
+        self.other.run("systemctl is-active quorumfs-volumes.socket; systemctl stop quorumfs-volumes")
+        self.other.wait_for(is_gone)
+        self.other.run("echo QUORUMFS_VOLUME_DIRECTORY=.. >>/etc/quorumfs/volumes.env; ! systemctl start quorumfs-volumes")
+        self.other.wait_for(is_gone)
+        self.other.run(f"sed -i '$d' /etc/quorumfs/volumes.env; systemctl start quorumfs-volumes; {self.engine} volume inspect data")
+        self.other.run("kill -9 $(systemctl show --value --property MainPID quorumfs-volumes)")
+        self.other.wait_for(f"curl -fsS --unix-socket {SOCKET} -d '' http://plugin/Plugin.Activate")
+
     def remove(self) -> None:
         self.one.run(f"{self.engine} rm -f app inside local")
         self.other.run(f"{self.engine} rm idle")
@@ -145,7 +195,7 @@ class Containers:
         for worker in (self.one, self.other):
             worker.run(f"{MAKE_IMAGE.replace('mkdir -p', 'rm -rf /tmp/image; mkdir -p')}\n{ADD_POSTGRES}")
             worker.run(f"{self.engine} import /tmp/image.tar localhost/pg:1; rm -r /tmp/image*")
-            worker.run(f"{self.engine} volume create --driver quorumfs -o access=single -o uid=999 -o mode=700 pg")
+            worker.run(f"{self.engine} volume create --driver quorumfs -o uid=999 -o mode=700 pg")
         self.one.run(f"{self.engine} run -d {DATABASE}")
         self.one.wait_for(self.sql("create table rows(name text)"))
         # Without `nocopy`, Docker needs the volume to create a container.

@@ -4,7 +4,6 @@ cargo-deb, which makes the released packages, takes minutes to build. This modul
 inserts the debhelper fragments of which cargo-deb has copies. It leaves out /usr/share and the library dependencies.
 """
 
-import re
 import shutil
 import subprocess
 import tomllib
@@ -69,11 +68,13 @@ def add_service(directory: Path, options: dict[str, Any], tree: Path) -> None:
     assert options == UNIT_OPTIONS, f"{unit} has new options; choose their fragments in {__file__}"
     units = tree / "lib/systemd/system"
     units.mkdir(parents=True)
-    shutil.copyfile(directory / unit, units / unit)
+    names = [name for name in (unit, unit.replace(".service", ".socket")) if (directory / name).exists()]
+    for name in names:
+        shutil.copyfile(directory / name, units / name)
     for name, fragments in SCRIPTS.items():
         own, script = directory / name, tree / "DEBIAN" / name
         text = own.read_text() if own.exists() else "#!/bin/sh\nset -e\n#DEBHELPER#\n"
         inserted = "".join((FRAGMENTS / fragment).read_text() for fragment in fragments)
-        inserted = re.sub("#UNITFILES?#", unit, inserted).replace("#RESTART_ACTION#", "try-restart")
+        inserted = inserted.replace("#UNITFILE#", unit).replace("#UNITFILES#", " ".join(names)).replace("#RESTART_ACTION#", "try-restart")
         script.write_text(text.replace("#DEBHELPER#", inserted))
         script.chmod(0o755)

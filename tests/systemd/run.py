@@ -166,6 +166,9 @@ def test_containers(options: argparse.Namespace, machines: list[Machine]) -> Non
     step("killed mount", volumes.kill_mount)
     step("fence", volumes.fence)
     step("outage and power cut", volumes.cut_power)
+    if options.engine == "podman":
+        step("unit at boot", volumes.start_unit)
+    step("stopped plugin", volumes.stop_plugin)
     step("removal", volumes.remove)
     if options.moves:
         step("database", volumes.start_database)

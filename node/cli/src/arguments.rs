@@ -44,6 +44,7 @@ use crate::commands::tls::TlsArgs;
 use crate::commands::token::TokenAction;
 use crate::commands::top::TopArgs;
 use crate::commands::verify::VerifyArgs;
+use crate::commands::volume::VolumeAction;
 use crate::commands::volume_plugin::VolumePluginArgs;
 use crate::commands::webhook::WebhookAction;
 
@@ -198,6 +199,11 @@ pub enum Command {
     Debug {
         #[command(subcommand)]
         action: DebugAction,
+    },
+    /// Change a volume of Docker or Podman.
+    Volume {
+        #[command(subcommand)]
+        action: VolumeAction,
     },
     /// Provide volumes to Docker, Podman, Kubernetes and Nomad on this machine.
     ///

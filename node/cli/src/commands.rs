@@ -36,5 +36,6 @@ pub mod tls;
 pub mod token;
 pub mod top;
 pub mod verify;
+pub mod volume;
 pub mod volume_plugin;
 pub mod webhook;

@@ -29,7 +29,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Access", &["token", "public", "tls", "stolen"]),
     (
         "Integration",
-        &["volume-plugin", "kubernetes", "completions", "man"],
+        &["volume", "volume-plugin", "kubernetes", "completions", "man"],
     ),
 ];
 

@@ -32,7 +32,7 @@ use commands::debug::{self, DebugAction};
 use commands::{
     audit, backup, bench, completions, disk, doctor, du, get, history, init, invite, join, kubernetes,
     layout, leave, ls, machines, man, members, mounts, public, put, quota, restore, rm, settings, share,
-    snapshot, status, stolen, sync, tls, token, top, verify, volume_plugin, webhook,
+    snapshot, status, stolen, sync, tls, token, top, verify, volume, volume_plugin, webhook,
 };
 
 const VERSION: &str = quorumfs_macros::version!();
@@ -154,6 +154,7 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Debug {
             action: DebugAction::Bundle { file },
         } => debug::write_bundle(&Node::even_on_client(connection)?, &connection.config, file)?,
+        Command::Volume { action } => volume::run(&node()?, action)?,
         Command::VolumePlugin(options) => volume_plugin::run(connection, options)?,
         Command::Kubernetes { action } => kubernetes::run(action),
         Command::Completions(wanted) => completions::run(help::command(VERSION), wanted)?,

@@ -8,12 +8,14 @@
 //!   containers. Engines do not repeat a failed start, so the plugin does that later (`restarts`).
 //! - A volume is unmounted without the cluster, because an engine does not repeat an unmount either.
 
+mod access;
 mod caller;
 mod catalog;
 mod known;
 pub mod restarts;
-mod single;
+pub mod single;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -24,6 +26,7 @@ use axum::extract::{ConnectInfo, State};
 use axum::http::{StatusCode, Uri, header};
 use axum::response::IntoResponse;
 use parking_lot::Mutex;
+use quorumfs_api::access::TokenView;
 use quorumfs_local::output::complain;
 use serde_json::{Value, json};
 
@@ -35,7 +38,7 @@ use super::cluster::QUORUM_TIMEOUT;
 use super::contact::Contact;
 use super::csi::drafts::Drafts;
 use super::host::{Host, Unmount, durable_location};
-use super::request::{Request, VolumeName};
+use super::request::{Access, Request, VolumeName};
 
 /// Time after which a remembered response is given. It allows for one dead node, and is below Podman's
 /// default timeout.
@@ -59,6 +62,10 @@ pub struct Plugin {
     asked: Mutex<Names>,
     /// The volumes whose containers could not start during an outage.
     deferred: Mutex<KnownVolumes>,
+    /// Those of them for which Podman was starting all containers, as it does at boot.
+    deferred_at_boot: Mutex<Names>,
+    /// Whether this process has decided the access of this machine's unmarked volumes.
+    has_decided: AtomicBool,
     drafts: Arc<Drafts>,
 }
 
@@ -97,6 +104,8 @@ impl Plugin {
         Arc::new(Plugin {
             known: list(""),
             deferred: list(".deferred"),
+            deferred_at_boot: Mutex::default(),
+            has_decided: AtomicBool::new(false),
             drafts,
             contact,
             directory,
@@ -126,7 +135,8 @@ impl Plugin {
             csi_host.update_mount_strings(&catalog.cluster)?;
             // A fenced worker may change nothing, but has no outage.
             if let Err(error) = plugin
-                .release_unused(catalog, None)
+                .decide_once(catalog)
+                .and(plugin.release_unused(catalog, None))
                 .and(plugin.protect_asked(catalog))
             {
                 complain!("cannot release or protect a volume yet: {error:#}");
@@ -141,44 +151,61 @@ impl Plugin {
         refreshed.is_ok()
     }
 
+    /// Protects the volumes of an earlier release, whose containers may run for long without another mount.
+    fn decide_once(&self, catalog: &Catalog) -> anyhow::Result<()> {
+        if self.has_decided.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let mut result = Ok(());
+        for name in catalog.used_here()? {
+            let turn = self.host.turns.of(&name);
+            let _turn = turn.lock();
+            result = result.and(catalog.volume(&name)?.decide(&self.drafts).map(drop));
+        }
+        self.has_decided.store(result.is_ok(), Ordering::Relaxed);
+        result
+    }
+
     /// Releases the single-worker volumes whose mounts have ended, or only the one that was just `unmounted`.
     /// The session and the process of that one may linger.
     fn release_unused(&self, catalog: &Catalog, unmounted: Option<&VolumeName>) -> anyhow::Result<()> {
         // The refresh may have that volume's turn, but must itself wait for none.
         let timeout = unmounted.map_or(Duration::ZERO, |_| REPLY_TIMEOUT);
-        for (token, is_used) in catalog.cluster.tokens()? {
-            if let Some(name) = catalog.own_volume(&token)
+        let tokens = catalog.cluster.tokens()?;
+        for (token, is_used) in &tokens {
+            if let Some(name) = catalog.own_volume(token)
                 && unmounted.is_none_or(|only| *only == name)
                 && let Some(_turn) = self.host.turns.of(&name).try_lock_for(timeout)
-                && !self.commits_saved_queue(&name, &token.id)?
-                && let Some(single) = catalog.single(&name)?
             {
-                if single.own_token_name()? != token.name {
+                let volume = catalog.volume(&name)?;
+                // A mount from before the volume became single has another token than the holder's.
+                let is_stored = |(other, _): &(TokenView, bool)| {
+                    other.directory == token.directory
+                        && !other.missing
+                        && self.host.has_token(&name, &other.id)
+                };
+                if tokens.iter().any(is_stored) && self.host.has_saved_queue(&name) {
+                    // This commits the queue. Without users, the mount is tidied up afterwards.
+                    self.host
+                        .acquire(&name, None, || self.host.mount(&name, "defaults"))?;
+                } else if volume.own_token_name()? != token.name {
                     // A restore revives the token that the deleted directory had.
-                    if !is_used && !token.name.ends_with(&static_suffix(&token.directory)) {
-                        catalog.cluster.revoke(&token)?;
+                    if !is_used
+                        && !token.name.ends_with(&static_suffix(&token.directory))
+                        && volume.marked()? == Some(Access::Single)
+                    {
+                        catalog.cluster.revoke(token)?;
                     }
                 } else if self.host.mounted(&name)?.is_none() {
                     // After a rename, the token's mount has another name.
                     let is_last = self.host.has_token(&name, &token.id);
                     if !is_used || (is_last && (unmounted.is_some() || self.host.has_exited(&name))) {
-                        single.release()?;
+                        volume.release()?;
                     }
                 }
             }
         }
         Ok(())
-    }
-
-    /// If the volume has a saved queue of the valid token `id`, makes sure that a mount is committing it, and
-    /// returns true. Without users, that mount is tidied up afterwards.
-    fn commits_saved_queue(&self, name: &VolumeName, id: &str) -> anyhow::Result<bool> {
-        let is_waiting = self.host.has_token(name, id) && self.host.has_saved_queue(name);
-        if is_waiting {
-            self.host
-                .acquire(name, None, || self.host.mount(name, "defaults"))?;
-        }
-        Ok(is_waiting)
     }
 
     fn protect_asked(&self, catalog: &Catalog) -> anyhow::Result<()> {
@@ -194,12 +221,14 @@ impl Plugin {
         Ok(())
     }
 
-    /// Passes the volumes whose containers could not start to `start`, once the outage is over.
-    pub fn resume(&self, start: impl Fn(&VolumeName)) {
+    /// Passes the volumes whose containers could not start to `start`, once the outage is over. It is told
+    /// whether that happened at boot.
+    pub fn resume(&self, start: impl Fn(&VolumeName, bool)) {
         let names = self.deferred.lock().names().cloned().unwrap_or_default();
         for name in names.iter().filter(|_| self.outage.lock().is_none()) {
             let version = self.deferred.lock().version();
-            start(name);
+            let is_boot = self.deferred_at_boot.lock().remove(name);
+            start(name, is_boot);
             self.deferred.lock().forget(version, name);
         }
     }
@@ -231,7 +260,16 @@ impl Plugin {
         let request = Request::parse(body)?;
         let turn = self.host.turns.of(&request.name);
         let guard = turn.lock();
-        change(self, &request).inspect_err(|error| complain!("{method} {}: {error:#}", request.name))?;
+        if let Err(error) = change(self, &request) {
+            complain!("{method} {}: {error:#}", request.name);
+            if error.to_string() == DEFERRED {
+                if caller.starts_all {
+                    self.deferred_at_boot.lock().insert(request.name.clone());
+                }
+                self.deferred.lock().add(&request.name);
+            }
+            return Err(error);
+        }
         let volume = self.describe(&request.name);
         drop(guard);
         if method == "/VolumeDriver.Unmount" {
@@ -330,6 +368,10 @@ impl Plugin {
     }
 
     fn get(self: &Arc<Self>, name: &VolumeName, caller: Caller) -> anyhow::Result<Value> {
+        ensure!(
+            !caller.has_options,
+            "no such volume until its options are checked"
+        );
         let is_known = self.known.lock().contains(name);
         let wanted = name.clone();
         let fetch = move |plugin: &Plugin, catalog: &Catalog| plugin.fetch_existence(catalog, &wanted);
@@ -371,10 +413,10 @@ impl Plugin {
     fn create(self: &Arc<Self>, request: &Request) -> anyhow::Result<()> {
         let name = &request.name;
         let settings = request.settings()?;
-        let catalog = self.catalog(QUORUM_TIMEOUT)?;
-        catalog.create(name, &settings, &self.drafts)?;
+        self.catalog(QUORUM_TIMEOUT)?
+            .create(name, &settings, &self.drafts)?;
         self.known.lock().add(name);
-        catalog.protect(name, true)
+        Ok(())
     }
 
     fn remove(self: &Arc<Self>, request: &Request) -> anyhow::Result<()> {
@@ -395,11 +437,7 @@ impl Plugin {
     }
 
     fn mount(self: &Arc<Self>, request: &Request) -> anyhow::Result<()> {
-        let result = self.acquire(&request.name, Some(&request.user));
-        if result.as_ref().is_err_and(|error| error.to_string() == DEFERRED) {
-            self.deferred.lock().add(&request.name);
-        }
-        result
+        self.acquire(&request.name, Some(&request.user))
     }
 
     fn acquire(self: &Arc<Self>, name: &VolumeName, user: Option<&str>) -> anyhow::Result<()> {
@@ -422,17 +460,18 @@ impl Plugin {
         }
         let start = || {
             let catalog = self.catalog(Duration::ZERO)?;
-            if let Some(single) = catalog.single(name)? {
+            let volume = catalog.volume(name)?;
+            if volume.decide(&self.drafts)? == Access::Single {
                 catalog.protect(name, true)?;
                 // A new token could not commit the saved queue. A worker that has held the volume since would
                 // have revoked the old one.
                 if matches!(token_status, TokenStatus::Valid)
                     && self.host.has_saved_queue(name)
-                    && single.holder()? == Some(quorumfs_runtime::this_machine::host_name()?)
+                    && volume.is_held_here()?
                 {
                     return self.host.mount(name, "defaults");
                 }
-                self.host.store(name, &single.take(&self.drafts)?)?;
+                self.host.store(name, &volume.take(&self.drafts)?)?;
             } else {
                 // A valid token is kept, so that a start changes nothing in a cluster that may be full.
                 if let (TokenStatus::Valid, Some(string)) = (token_status, self.host.mount_string(name)) {
@@ -444,6 +483,7 @@ impl Plugin {
                     }
                 }
                 catalog.renew_token(name, |string| self.host.store(name, string))?;
+                volume.require_not_single()?;
             }
             self.known.lock().add(name);
             self.host.mount(name, "defaults")

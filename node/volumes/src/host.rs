@@ -27,6 +27,7 @@ use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::output::complain;
 use quorumfs_local::programs::{mount_program, outside_service, run, run_within};
 use quorumfs_local::system;
+use quorumfs_proto::Sha256;
 use quorumfs_runtime::atomic_file::{self, Flush, ORDINARY, PRIVATE};
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::mount_table::{self, Mount};
@@ -46,6 +47,8 @@ const OLD_TOKEN: &str = "token";
 /// The durable directories. No volume can have these names.
 const IDENTITIES: &str = ".identities";
 const TOKENS: &str = ".tokens";
+/// A longer name leaves no room for the extension of a draft.
+const FILE_NAME_BYTES_MAX: usize = 251;
 
 /// Maximum time that an unmount waits for its commit.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -104,9 +107,11 @@ impl Host {
     }
 
     fn durable_file(&self, directory: &str, name: &VolumeName) -> PathBuf {
-        durable_location(&self.state)
-            .join(directory)
-            .join(name.to_string())
+        let mut name = name.to_string();
+        if name.len() > FILE_NAME_BYTES_MAX {
+            name = Sha256::of(name.as_bytes()).to_string();
+        }
+        durable_location(&self.state).join(directory).join(name)
     }
 
     /// Returns the volume's mount, if any. Never waits for the cluster.

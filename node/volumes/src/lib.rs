@@ -23,6 +23,7 @@ mod probes;
 mod request;
 mod turns;
 
+use std::os::fd::FromRawFd as _;
 use std::os::unix::fs::FileTypeExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
@@ -39,8 +40,10 @@ use quorumfs_local::progress::poll;
 use quorumfs_runtime::mount_table;
 use tokio::signal::unix::{SignalKind, signal};
 
+use cluster::Cluster;
 use contact::Contact;
 use docker::restarts::{Restarts, start_deferred};
+use docker::single::Volume;
 use docker::{Plugin, REPLY_TIMEOUT};
 use host::Host;
 use probes::Probes;
@@ -48,6 +51,7 @@ use probes::Probes;
 pub use csi::readiness::problem_of_plugin;
 pub use host::durable_location;
 pub use probes::Condition;
+pub use request::{Access, VolumeName};
 
 /// The time within which a running plugin learns a new CA.
 pub const LEARNING_TIME: Duration = REFRESH_INTERVAL.saturating_add(REPLY_TIMEOUT);
@@ -55,6 +59,8 @@ pub const LEARNING_TIME: Duration = REFRESH_INTERVAL.saturating_add(REPLY_TIMEOU
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 /// Interval at which the plugin looks for starts that an outage has deferred. It costs no request.
 const RESUME_INTERVAL: Duration = Duration::from_secs(2);
+/// The usual directory in the cluster for the volumes of Docker and Podman.
+pub const DEFAULT_DIRECTORY: &str = "volumes";
 /// The usual state directory.
 pub const DEFAULT_STATE: &str = "/run/quorumfs-volumes";
 /// The socket of the CSI driver, below the state directory. Its directory contains nothing else, because pods
@@ -100,13 +106,24 @@ pub struct Options {
     pub state: PathBuf,
 }
 
-/// Serves requests until the process is terminated. The cluster need not be up yet.
-pub fn run(connection: &'static Connection, options: &Options) -> anyhow::Result<()> {
-    let directory = options.directory.trim_matches('/');
+/// Changes the access of the Docker or Podman volume `name` in `directory`.
+pub fn set_access(node: &Node, directory: &str, name: &VolumeName, access: Access) -> anyhow::Result<()> {
+    let path = format!("{}/{name}", checked(directory)?);
+    Volume::at(&Cluster::new(&node.first_ready()?), &path)?.change(access)
+}
+
+fn checked(directory: &str) -> anyhow::Result<&str> {
+    let directory = directory.trim_matches('/');
     ensure!(
         directory.split('/').all(|name| !matches!(name, "" | "." | "..")),
         "--directory must be a path below the root without `.` or `..`, such as `volumes`"
     );
+    Ok(directory)
+}
+
+/// Serves requests until the process is terminated. The cluster need not be up yet.
+pub fn run(connection: &'static Connection, options: &Options) -> anyhow::Result<()> {
+    let directory = checked(options.directory)?;
     ensure!(
         nix::unistd::geteuid().is_root(),
         "the volume plugin mounts filesystems; run it as root"
@@ -134,7 +151,9 @@ fn serve(connection: &'static Connection, options: &Options, directory: &'static
     let csi_host = open(&host.state.join(CSI_STATE))?;
     let listen =
         |socket: &Path| listen(socket).with_context(|| format!("cannot listen on {}", socket.display()));
-    let listener = listen(&options.socket)?;
+    let inherited = inherited(&options.socket)?;
+    let owns_socket = inherited.is_none();
+    let listener = inherited.map_or_else(|| listen(&options.socket), Ok)?;
     // The path of the state directory may be too long for a socket, which must not take Docker's volumes
     // away.
     let csi_listener =
@@ -190,7 +209,9 @@ fn serve(connection: &'static Connection, options: &Options, directory: &'static
             _ = interrupt.recv() => {}
         }
         // Docker would wait for this socket in every request about volumes.
-        std::fs::remove_file(&options.socket).ok();
+        if owns_socket {
+            std::fs::remove_file(&options.socket).ok();
+        }
         // Dropping the runtime would wait for running requests.
         std::process::exit(0)
     })
@@ -205,6 +226,19 @@ fn repeat(interval: Duration, mut work: impl FnMut() + Send + 'static) -> std::i
         })
     };
     std::thread::Builder::new().spawn(work).map(drop)
+}
+
+/// Returns the listener on `socket`, if systemd has passed it.
+fn inherited(socket: &Path) -> anyhow::Result<Option<UnixListener>> {
+    for descriptor in sd_notify::listen_fds()? {
+        // SAFETY: systemd has opened the descriptor for this process, which takes it only here.
+        let listener = unsafe { UnixListener::from_raw_fd(descriptor) };
+        if listener.local_addr()?.as_pathname() == Some(socket) {
+            listener.set_nonblocking(true)?;
+            return Ok(Some(listener));
+        }
+    }
+    Ok(None)
 }
 
 /// Binds the socket, replacing one that an earlier process has left behind.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
 use bytesize::ByteSize;
 use quorumfs_api::files::QuotaRequest;
 use quorumfs_proto::name::is_plain;
@@ -34,6 +34,29 @@ impl TryFrom<String> for VolumeName {
     }
 }
 
+/// How many workers may use a volume at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+pub enum Access {
+    /// One worker.
+    #[display("single")]
+    Single,
+    /// Any number of workers.
+    #[display("shared")]
+    Shared,
+}
+
+impl std::str::FromStr for Access {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> anyhow::Result<Access> {
+        match text {
+            "single" => Ok(Access::Single),
+            "shared" => Ok(Access::Shared),
+            _ => bail!("access={text} is invalid; give single or shared"),
+        }
+    }
+}
+
 /// A request that concerns one volume.
 #[derive(Debug, Deserialize)]
 pub struct Request {
@@ -50,7 +73,7 @@ pub struct Request {
 #[derive(Default)]
 pub struct Settings {
     pub limits: Option<QuotaRequest>,
-    pub is_single: bool,
+    pub access: Option<Access>,
     /// The options `uid`, `gid` and `mode`, which are checked like those of CSI.
     pub permissions: BTreeMap<String, String>,
 }
@@ -72,11 +95,7 @@ impl Request {
                 ),
                 "inodes" => (&mut limits.inodes, value.parse().ok(), "100000"),
                 "access" => {
-                    settings.is_single = value == "single";
-                    ensure!(
-                        settings.is_single || value == "shared",
-                        "access={value} is invalid; give single or shared"
-                    );
+                    settings.access = Some(value.parse()?);
                     continue;
                 }
                 "uid" | "gid" | "mode" => {

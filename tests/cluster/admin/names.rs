@@ -90,7 +90,7 @@ const COMMANDS: &str = r#"quorumfs public add -- "$FOLDER"
 
 /// The commands that change this machine, or print no name that a user chooses.
 const OMITTED: &str =
-    "init invite join leave sync doctor webhook debug bench volume-plugin kubernetes completions man";
+    "init invite join leave sync doctor webhook debug bench volume volume-plugin kubernetes completions man";
 
 /// Returns names with fewer and fewer of the parts, in random order, and last a plain one.
 fn names(random: &mut Random) -> Vec<String> {

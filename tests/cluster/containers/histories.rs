@@ -152,7 +152,10 @@ impl Judge<'_> {
     /// Runs `docker volume create` on a worker that reaches the cluster.
     fn create(&mut self, index: usize, at: usize) {
         let Volume { name, is_single, .. } = self.volumes[index];
-        let options = if is_single { "access=single" } else { "" };
+        let options = match is_single {
+            true => ["", "", "access=single"][self.below(3)],
+            false => "access=shared",
+        };
         let mut result = Ok(());
         self.soon(HANG, || {
             result = self.site.docker(at, &format!("volume create {name} {options}"));
@@ -231,6 +234,12 @@ impl Judge<'_> {
         );
         let start = || site.docker(at, &format!("start app-{name}"));
         let mut result = start();
+        if let Err(refusal) = &result
+            && moving_command(refusal, at).is_some()
+            && !refusal.contains(&format!("`quorumfs volume access {name} shared`"))
+        {
+            site.violate(Rule::Starts, &format!("a remedy is missing: {refusal}"));
+        }
         if result.is_ok() && volume.is_steady {
             site.violate(
                 Rule::Refused,
@@ -409,6 +418,38 @@ impl Judge<'_> {
         }
     }
 
+    /// Leaves the volumes as an upgrade from 0.5.0 finds them: mounted as shared ones, and without marks. The
+    /// database runs on one worker, and the uploads on two.
+    fn upgrade(&mut self) {
+        self.run_container(1, 0);
+        self.run_container(1, 1);
+        let processes = |site: &Site| {
+            let list = |at: usize| site.workers[at].machine().run("cat /run/engine/*.pid").stdout;
+            Vec::from_iter((0..site.workers.len()).map(list))
+        };
+        let before = processes(self.site);
+        self.site.note("the workers are upgraded");
+        self.site.node.run("quorumfs rm -r /volumes/.shared; quorumfs rm -r $(quorumfs ls -C /csi/attachments | grep -o '[.]shared-[^/]*' | sed s,^,/csi/attachments/,)");
+        self.workers().for_each(|at| self.site.crash_plugin(at));
+        self.settle();
+        if processes(self.site) != before {
+            self.site
+                .violate(Rule::Undisturbed, "the upgrade has ended a container");
+        }
+        let other = self.workers().find(|at| !self.volumes[0].containers.contains(at));
+        self.run_container(0, other.expect("there are several workers"));
+    }
+
+    /// Shares the database while no other worker wants it, and takes that back.
+    fn change_access(&mut self) {
+        self.settle();
+        if self.volumes[0].containers.len() <= 1 {
+            self.site.note("the database is shared for a moment");
+            run(&self.site.node, "quorumfs volume access database shared");
+            eventually(&self.site.node, "quorumfs volume access database single");
+        }
+    }
+
     fn take_snapshot(&mut self) {
         self.serial += 1;
         let name = format!("state{}", self.serial);
@@ -444,7 +485,8 @@ impl Judge<'_> {
             0..=2 => self.schedule(index, at, choice > 0),
             3 => self.toggle_cluster(),
             4 | 5 => self.set_cut(at, !is_cut),
-            6 => self.settle(),
+            6 if choice < 3 => self.settle(),
+            6 => self.change_access(),
             7 => self.restore(),
             8 if self.is_cluster_on && choice < 3 => self.take_snapshot(),
             8 | 9 if !self.is_cluster_on => self.toggle_cluster(),
@@ -491,12 +533,19 @@ impl Judge<'_> {
         std::thread::sleep(Duration::from_millis(self.random.below(600)));
     }
 
-    fn live(&mut self) {
+    fn live(&mut self, is_upgraded: bool) {
         for index in 0..2 {
             let [creator, host] = [(); 2].map(|()| self.below(self.workers().len()));
             self.schedule(index, host, true);
+            if is_upgraded {
+                let create = format!("volume create {} access=shared", self.volumes[index].name);
+                self.soon(HANG, || self.site.docker(creator, &create).is_ok());
+            }
             self.create_anew(index, creator);
             self.run_container(index, creator);
+        }
+        if is_upgraded {
+            self.upgrade();
         }
         self.settle();
         self.take_snapshot();
@@ -542,7 +591,7 @@ fn guarded(site: &Site, work: impl FnOnce()) {
     }
 }
 
-fn run_history(site: &Site, mut random: Random) {
+fn run_history(site: &Site, mut random: Random, is_upgraded: bool) {
     site.install();
     let manifest = run(
         &site.node,
@@ -574,7 +623,7 @@ fn run_history(site: &Site, mut random: Random) {
             snapshot: None,
             undone: Vec::new(),
         };
-        guarded(site, || judge.live());
+        guarded(site, || judge.live(is_upgraded));
         site.is_over.store(true, Ordering::Relaxed);
     });
 }
@@ -583,7 +632,7 @@ fn run_history(site: &Site, mut random: Random) {
 fn judge(sandbox: &Sandbox, seed: u64) -> BTreeSet<Rule> {
     let mut random = Random::seeded(seed);
     let site = Site::new(sandbox, seed, 2 + random.below(3) as usize / 2);
-    guarded(&site, || run_history(&site, random));
+    guarded(&site, || run_history(&site, random, seed % 2 == 1));
     let broken = site.broken.lock().expect("no thread has panicked").clone();
     if broken.is_empty() {
         println!("seed {seed} has passed in {:.0?}", site.began.elapsed());

@@ -101,6 +101,10 @@ fn a_volume_is_shared_by_two_machines_and_outlives_the_plugin() {
         r#"quorumfs --json quota get volumes/data | grep '"bytes":10000000000,'
         fails 'unknown volume option' podman volume create --driver quorumfs -o colour=red other
         fails 'other limits' call Create data '' '"size": "1G"'
+        fails 'with uid=0' call Create data '' '"uid": "7"'
+        fails 'quorumfs volume access data shared' call Create data '' '"access": "shared"'
+        call Create data '' '"access": "single", "size": "10G", "mode": "755"'
+        quorumfs volume access data shared
         fails 'no such volume' call Mount other one
         fails 'another volume plugin' quorumfs volume-plugin
         podman volume mount data
@@ -114,6 +118,7 @@ fn a_volume_is_shared_by_two_machines_and_outlives_the_plugin() {
     run(
         b,
         "is_pinned() { quorumfs token list | grep 'volume on b for later'; }
+        fails 'already exists with access=shared' podman volume create --driver quorumfs -o access=single data
         podman volume reload | grep data; podman volume ls; if is_pinned; then false; fi
         podman volume inspect data; is_pinned
         call Mount data one; call Mount data two
@@ -149,14 +154,14 @@ fn a_volume_is_shared_by_two_machines_and_outlives_the_plugin() {
     // Only the last machine that has used a volume deletes it.
     run(
         b,
-        "fails 'kept for a' podman volume rm data; quorumfs get volumes/data/file
+        "fails 'kept for a.* /volumes/data' podman volume rm data; quorumfs get volumes/data/file
         quorumfs put plugin.pid volumes/older/file; fails 'files are kept' call Remove older; quorumfs rm -r volumes/older",
     );
     run(a, "podman volume rm data");
     run(b, "call Remove data");
     assert_eq!(
         run(a, "quorumfs ls; quorumfs token list | sed -n '/volume on/p'"),
-        "volumes/\n"
+        "csi/\ncsi/attachments/\nvolumes/\nvolumes/.shared/\nvolumes/.shared/data/\nvolumes/.single/\n"
     );
 }
 
@@ -201,7 +206,7 @@ fn single_volume_has_one_worker() {
     let [a, b] = &start_workers(&sandbox, ["a", "b"]);
     run(
         a,
-        r#"call Create data '' '"access": "single", "uid": "7", "mode": "750"'
+        r#"call Create data '' '"uid": "7", "mode": "750"'
         call Mount data one; test $(stat -c %u:%a $data) = 7:750; call Unmount data one"#,
     );
     run(b, r#"call Mount data one; call Get data | grep '"holder":"b"'"#);
@@ -244,6 +249,78 @@ fn single_volume_has_one_worker() {
         kill $(cat plugin.pid); flock /run/quorumfs-volumes true; test ! -e /run/docker/plugins/quorumfs.sock",
     );
     run(a, "call Remove asked");
+}
+
+#[test]
+fn access_is_decided_and_changed() {
+    let sandbox = Sandbox::light("volumes-access");
+    let [a, b] = &start_workers(&sandbox, ["a", "b"]);
+    // A restored copy has neither marks nor tokens.
+    run(a, "quorumfs put node.pid /volumes/data/file; call Mount data one");
+    run(
+        b,
+        r#"call Get data | grep '"access":"single"'; fails 'held by a' call Mount data one
+        $({ call Mount data one || true; } | cut -s -d '`' -f 4); call Mount data one"#,
+    );
+    run(
+        a,
+        "touch $data/kept; sync $data; fails 'in use on b' quorumfs volume access data single
+        fails 'no such volume' quorumfs volume access other single; call Unmount data one",
+    );
+
+    // Only its one user decides about an older volume, and it keeps its mount.
+    let unmark = "quorumfs rm -r /volumes/.shared /csi/attachments
+        quorumfs token revoke $(quorumfs token list | awk '/volume on a/ {print $1}')";
+    run(a, unmark);
+    run(a, "fails 'held by b' call Mount data one");
+    run(b, "kill -9 $(cat plugin.pid); flock /run/quorumfs-volumes true");
+    start_plugin(&sandbox, b);
+    wait_until("the volume is marked", HANG, || {
+        let marks = b.run(&format!("{ENVIRONMENT} quorumfs ls | grep /.single/data/"));
+        marks.status.success().then_some(())
+    });
+    run(b, "touch $data/upgraded; sync $data");
+    run(
+        a,
+        "$({ call Mount data one || true; } | cut -s -d '`' -f 2); call Mount data one",
+    );
+    run(b, "if echo late >$data/late && sync $data/late; then false; fi");
+    run(a, "test -e $data/upgraded; test ! -e $data/late");
+
+    let name = "n".repeat(255);
+    run(
+        a,
+        &format!("call Create {name}; call Mount {name} one; call Unmount {name} one; call Remove {name}"),
+    );
+}
+
+#[test]
+fn single_volume_starts_on_full_disks() {
+    let sandbox = Sandbox::heavy("volumes-full");
+    let program = binary("quorumfs");
+    let [a, b] = &machines(&sandbox, program.parent().expect("a directory"), ["a", "b"]);
+    a.run_checked("mkdir node; mount -t tmpfs -o size=200m,mode=700 none node");
+    start_node(&sandbox, a);
+    // The other machine does not see this mount.
+    a.run_checked("cp node/admin-token token");
+    b.run_checked("cp ../../a/home/token ../../a/home/node/admin-token");
+    for worker in [a, b] {
+        worker.run_checked(ISOLATE);
+        start_plugin(&sandbox, worker);
+    }
+    run(
+        a,
+        "call Create data; call Mount data one; quorumfs put node.pid /volumes/restored/file
+        fails 'No space' dd if=/dev/urandom of=$data/large bs=1M conv=fsync
+        call Unmount data one; test ! -e $data
+        head -c 8M /dev/zero >node/ballast; while call Create probe$((++count)); do sleep 0.1; done",
+    );
+    run(b, "call Mount data one; call Mount restored one");
+    run(
+        a,
+        "fails 'held by b' call Mount data one; fails 'held by b' call Mount restored one",
+    );
+    run(b, "rm $data/large");
 }
 
 #[test]

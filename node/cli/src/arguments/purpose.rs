@@ -20,7 +20,10 @@ const IGNORED: [(&str, &str); 7] = [
         "json",
         "get,put,rm,completions,man,kubernetes manifest,debug bundle",
     ),
-    ("json", "volume-plugin,tls init,tls node,tls mount,tls admin"),
+    (
+        "json",
+        "volume access,volume-plugin,tls init,tls node,tls mount,tls admin",
+    ),
     ("days,renew,dir", "tls status,tls list,tls rotate,tls revoke"),
     ("days,renew", "tls init,tls adopt"),
 ];

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 use quorumfs_api_client::Connection;
-use quorumfs_volumes::{DEFAULT_STATE, Options};
+use quorumfs_volumes::{DEFAULT_DIRECTORY, DEFAULT_STATE, Options};
 
 #[derive(Debug, Args)]
 pub struct VolumePluginArgs {
@@ -13,7 +13,7 @@ pub struct VolumePluginArgs {
     #[arg(
         long,
         env = "QUORUMFS_VOLUME_DIRECTORY",
-        default_value = "volumes",
+        default_value = DEFAULT_DIRECTORY,
         value_name = "PATH"
     )]
     pub directory: String,
@@ -31,7 +31,8 @@ pub struct VolumePluginArgs {
         hide_possible_values = true
     )]
     pub restart_containers: bool,
-    /// Unix socket to listen on. Docker takes the driver's name from the socket's.
+    /// Unix socket to listen on. Docker takes the driver's name from the socket's. Under systemd, give
+    /// quorumfs-volumes.socket the same path.
     #[arg(
         long,
         default_value = "/run/docker/plugins/quorumfs.sock",

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use anyhow::{anyhow, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use quorumfs_api::access::TokenView;
 use quorumfs_api::files::FileEntry;
 use quorumfs_api::machines::{VOLUME_TOKEN, named_after};
@@ -17,13 +17,13 @@ use quorumfs_runtime::this_machine::host_name;
 use serde_json::{Value, json};
 
 use super::known::Names;
-use super::single::{Single, name_mark};
+use super::single::Volume;
 use crate::cluster::{Cluster, SESSION_TIMEOUT, retry};
 use crate::csi::attachments::token_suffix;
 use crate::csi::checks::Parameters;
 use crate::csi::drafts::Drafts;
-use crate::csi::ids::VolumeId;
-use crate::request::{Settings, VolumeName};
+use crate::csi::ids::{TOP, VolumeId};
+use crate::request::{Access, Settings, VolumeName};
 
 /// Ends the name of a token that only keeps other machines from deleting a volume.
 const INTEREST: &str = " for later use";
@@ -48,6 +48,11 @@ impl Catalog {
         format!("{}/{name}", self.directory)
     }
 
+    /// Returns the volume's path for a command, which may be run in any directory.
+    fn operand(&self, name: &VolumeName) -> String {
+        operands([&format!("/{}", self.path(name))])
+    }
+
     pub fn names(&self) -> anyhow::Result<Names> {
         let entries = files::entries(&self.cluster.node, format!("dir={}", encoded(self.directory)));
         let entries: Vec<FileEntry> = unless("not_found", entries.collect())?.unwrap_or_default();
@@ -62,69 +67,85 @@ impl Catalog {
         self.cluster.exists(&self.path(name))
     }
 
-    /// Returns the volume if it has `access=single`.
-    pub fn single(&self, name: &VolumeName) -> anyhow::Result<Option<Single<'_>>> {
-        let single = Single::at(&self.cluster, &self.path(name))?;
-        Ok(single.is_marked()?.then_some(single))
+    pub fn volume(&self, name: &VolumeName) -> anyhow::Result<Volume<'_>> {
+        Volume::at(&self.cluster, &self.path(name))
+    }
+
+    fn entry(&self, path: &str) -> anyhow::Result<FileEntry> {
+        let query = format!("recursive=false&prefix={}", encoded(path));
+        let entry = files::entries(&self.cluster.node, query).next();
+        entry.context("the volume has been removed")?
     }
 
     /// Returns the options that are in force, and the holder.
     pub fn status(&self, name: &VolumeName) -> anyhow::Result<Value> {
         let path = self.path(name);
-        let single = self.single(name)?;
-        if let Some(single) = &single
-            && !self.cluster.exists(&name_mark(&path))?
-        {
-            // The volume has been renamed. Its next mount repeats this after a failure.
-            let _ = single.mark(&path);
+        let volume = self.volume(name)?;
+        if let Some(access) = volume.marked()? {
+            // The volume may have been renamed. Its next mount repeats this after a failure.
+            let _ = volume.mark(&path, access);
         }
         let limits = self.cluster.limits(&path)?.unwrap_or_default();
-        let mut entries = files::entries(
-            &self.cluster.node,
-            format!("recursive=false&prefix={}", encoded(&path)),
-        );
-        let entry: Option<FileEntry> = entries.next().transpose()?;
-        let entry = entry.as_ref();
+        let entry = self.entry(&path)?;
         Ok(json!({
-            "access": if single.is_some() { "single" } else { "shared" },
-            "holder": single.map(|single| single.holder()).transpose()?,
+            "access": volume.access()?.to_string(),
+            "holder": volume.holder()?,
             "size": limits.bytes,
             "inodes": limits.inodes,
-            "uid": entry.map(|entry| entry.uid),
-            "gid": entry.map(|entry| entry.gid),
-            "mode": entry.map(|entry| &entry.mode),
+            "uid": entry.uid,
+            "gid": entry.gid,
+            "mode": entry.mode,
         }))
     }
 
     /// Creates a volume, or accepts an existing one unless it contradicts `settings`.
     pub fn create(&self, name: &VolumeName, settings: &Settings, drafts: &Drafts) -> anyhow::Result<()> {
-        let limits = settings.limits;
+        let wanted =
+            Parameters::of(&settings.permissions).map_err(|status| anyhow!("{}", status.message()))?;
         let path = self.path(name);
         // Create nothing with a credential that could not mount it.
         self.cluster.tokens()?;
         // Another machine may create the same volume concurrently.
         if !self.exists(name)?
-            && let Err(error) = self.make_directory(&path, settings, drafts)
+            && let Err(error) = self.make_directory(&path, settings, wanted, drafts)
             && !self.exists(name)?
         {
             return Err(error);
         }
+        let limits = settings.limits.unwrap_or_default();
+        let present = self.cluster.limits(&path)?.unwrap_or_default();
         ensure!(
-            limits.is_none() || limits == self.cluster.limits(&path)?,
+            agrees(limits.bytes, present.bytes) && agrees(limits.inodes, present.inodes),
             "the volume {name} already exists with other limits; omit the options, or run `quorumfs quota set {}`",
-            operands([&path])
+            self.operand(name)
         );
+        let FileEntry { uid, gid, mode, .. } = self.entry(&path)?;
         ensure!(
-            !settings.is_single || self.single(name)?.is_some(),
-            "the volume {name} already exists, and is shared; omit the option, or choose another name"
+            agrees(wanted.uid, Some(uid))
+                && agrees(wanted.gid, Some(gid))
+                && agrees(wanted.mode, u32::from_str_radix(&mode, 8).ok()),
+            "the volume {name} already exists with uid={uid}, gid={gid} and mode={mode}; omit the options, or run `chown` and `chmod` in a container"
         );
-        Ok(())
+        let volume = self.volume(name)?;
+        let present = volume.access()?;
+        if let Some(access) = settings.access.filter(|access| *access != present) {
+            bail!(
+                "the volume {name} already exists with access={present}; omit the option, or run `{}`",
+                volume.command(access)
+            );
+        }
+        // A second user would make an unmarked volume shared.
+        self.protect(name, volume.marked()?.is_some())
     }
 
     /// Prepares the directory under a name that no volume can have, and then moves it to `path`.
-    fn make_directory(&self, path: &str, settings: &Settings, drafts: &Drafts) -> anyhow::Result<()> {
-        let mut permissions =
-            Parameters::of(&settings.permissions).map_err(|status| anyhow!("{}", status.message()))?;
+    fn make_directory(
+        &self,
+        path: &str,
+        settings: &Settings,
+        mut permissions: Parameters,
+        drafts: &Drafts,
+    ) -> anyhow::Result<()> {
         permissions.mode.get_or_insert(DEFAULT_MODE);
         let draft = format!("{}/.new-{:016x}", self.directory, rand::random::<u64>());
         let make = || {
@@ -138,11 +159,9 @@ impl Catalog {
             if let Some(limits) = settings.limits {
                 self.cluster.set_limits(&draft, limits)?;
             }
-            if settings.is_single {
-                Single::at(&self.cluster, &draft)?.mark(path)?;
-            } else if self.cluster.exists(&name_mark(path))? {
-                self.cluster.remove_tree(&name_mark(path))?;
-            }
+            self.cluster.close(TOP, true)?;
+            Volume::at(&self.cluster, &draft)?
+                .replace_marks(path, settings.access.unwrap_or(Access::Single))?;
             self.cluster.rename(&draft, path)
         };
         // If the removal fails too, only an empty, hidden directory remains.
@@ -181,12 +200,8 @@ impl Catalog {
     pub fn remove(&self, name: &VolumeName) -> anyhow::Result<()> {
         let path = self.path(name);
         let own_name = own_token_name()?;
-        let single = if self.exists(name)? {
-            self.single(name)?
-        } else {
-            None
-        };
-        single.iter().try_for_each(Single::release)?;
+        let volume = self.exists(name)?.then(|| self.volume(name)).transpose()?;
+        volume.iter().try_for_each(Volume::release)?;
         let (exists, tokens) = retry(SESSION_TIMEOUT, || {
             // This comes first, because it commits a rename that a mount has deferred.
             let exists = self.exists(name)?;
@@ -233,13 +248,13 @@ impl Catalog {
                 !is_last_user,
                 "the files of the volume {name} are kept for {}; remove it there and then here again, or run `quorumfs rm -r {}`",
                 named_after(&other.name),
-                operands([&path])
+                self.operand(name)
             );
             revoke(&own)?;
             bail!(
                 "this machine has given up the volume {name}, but its files are kept for {}; remove it there too, or run `quorumfs rm -r {}`",
                 named_after(&other.name),
-                operands([&path])
+                self.operand(name)
             );
         }
         if !own
@@ -251,21 +266,33 @@ impl Catalog {
             ))?;
             bail!(
                 "this machine has no token for the volume {name} that permits deleting it, so its files are kept; to delete them, run `quorumfs rm -r {}`",
-                operands([&path])
+                self.operand(name)
             );
         }
         // The token goes last, so that an interrupted removal can be repeated.
         self.cluster.remove_tree(&path)?;
-        single.iter().try_for_each(Single::forget)?;
+        volume.iter().try_for_each(Volume::forget)?;
         revoke(&own)
     }
 
     /// Returns the name of the volume to which this machine's `token` may be the key.
     pub fn own_volume(&self, token: &TokenView) -> Option<VolumeName> {
         let purpose = token.name.strip_prefix(&own_token_name().ok()?)?;
+        self.volume_of(token)
+            .filter(|_| purpose.starts_with(" for ") && purpose != INTEREST)
+    }
+
+    /// Returns the volumes that this machine has created or mounted.
+    pub fn used_here(&self) -> anyhow::Result<Names> {
+        let own_name = own_token_name()?;
+        let tokens = self.cluster.tokens()?;
+        let own = tokens.iter().filter(|(token, _)| token.name == own_name);
+        Ok(own.filter_map(|(token, _)| self.volume_of(token)).collect())
+    }
+
+    fn volume_of(&self, token: &TokenView) -> Option<VolumeName> {
         let name = token.directory.strip_prefix(self.directory)?.strip_prefix('/')?;
-        let is_key = purpose.starts_with(" for ") && purpose != INTEREST && !token.missing;
-        name.to_string().try_into().ok().filter(|_| is_key)
+        name.to_string().try_into().ok().filter(|_| !token.missing)
     }
 
     /// Tells whether `string` still mounts the volume `name`.
@@ -287,6 +314,10 @@ impl Catalog {
 /// Ends the name of the token of a pod that has the directory `path` as a static volume.
 pub fn static_suffix(path: &str) -> String {
     token_suffix(&VolumeId::Static(path.into()))
+}
+
+fn agrees<T: PartialEq>(wanted: Option<T>, present: Option<T>) -> bool {
+    wanted.is_none() || wanted == present
 }
 
 fn own_token_name() -> anyhow::Result<String> {

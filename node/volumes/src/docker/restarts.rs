@@ -4,6 +4,7 @@
 //! Invariants:
 //! - A slow mount restarts nothing, nor does a revoked one that is still in place. Containers without a
 //!   restart policy are left alone.
+//! - A container stays stopped unless the plugin has stopped it, or knows that its start has failed.
 //! - All affected containers stop before any starts, so no running process is given the new mount.
 //! - Their list is stored before the first one stops, so a plugin that was killed starts them later.
 //! - No engine is called under a volume's lock, because the engine calls the plugin.
@@ -50,6 +51,33 @@ enum Engine {
 
 /// An engine, and the ID of one of its containers.
 type Container = (Engine, String);
+
+/// What an engine reports about a container.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct State {
+    running: bool,
+    /// Why the last start has failed. Podman 4.3 keeps no error.
+    error: String,
+    /// Only Podman has this. It does not tell whether the stop came before the failed start, or after it.
+    stopped_by_user: bool,
+    started_at: String,
+}
+
+impl State {
+    /// Whether only an outage keeps the container from running. With `is_boot`, Podman has tried to start all
+    /// that have the policy `always`, whatever had stopped them.
+    fn is_deferred(&self, policy: &str, is_boot: bool) -> bool {
+        let has_failed = self.error.contains(DEFERRED);
+        let has_run = !self.started_at.starts_with("0001");
+        match policy {
+            _ if self.running => false,
+            "" | "no" => false,
+            "always" if is_boot => has_failed || (self.error.is_empty() && has_run && !self.stopped_by_user),
+            _ => has_failed && !self.stopped_by_user,
+        }
+    }
+}
 
 pub struct Restarts {
     file: PathBuf,
@@ -173,7 +201,7 @@ fn has_moved(error: &anyhow::Error) -> bool {
 
 /// Starts the containers that could not get the volume during an outage. A failure is not repeated, so that a
 /// worker does not lie in wait for a volume that has moved. An engine that is down starts them itself.
-pub fn start_deferred(name: &VolumeName) {
+pub fn start_deferred(name: &VolumeName, is_boot: bool) {
     for engine in [Engine::Docker, Engine::Podman] {
         if programs::find(&engine.to_string()).is_none() {
             continue;
@@ -181,7 +209,7 @@ pub fn start_deferred(name: &VolumeName) {
         let listed = engine.containers_of(name, &["--all"]);
         let listed = listed.inspect_err(|error| complain!("{error:#}"));
         for id in listed.unwrap_or_default().split_whitespace() {
-            if let Err(error) = engine.start_if_deferred(id) {
+            if let Err(error) = engine.start_if_deferred(id, is_boot) {
                 complain!("cannot start the container {id} after the outage: {error:#}");
             }
         }
@@ -195,16 +223,15 @@ impl Engine {
         self.run(&[&["ps"], options, &["--quiet", "--no-trunc", "--filter", &filter]].concat())
     }
 
-    fn start_if_deferred(self, id: &str) -> anyhow::Result<()> {
-        let format = "{{.State.Running}} {{.HostConfig.RestartPolicy.Name}} {{.State.Error}}";
+    fn start_if_deferred(self, id: &str, is_boot: bool) -> anyhow::Result<()> {
+        let format = "{{.HostConfig.RestartPolicy.Name}} {{json .State}}";
         let facts = self.run(&["inspect", "--format", format, id])?;
-        let is_deferred = match Vec::from_iter(facts.trim().splitn(3, ' '))[..] {
-            ["false", policy, error] => !matches!(policy, "" | "no") && error.contains(DEFERRED),
-            // Older versions of Podman keep no error. They start all these containers at boot.
-            ["false", "always"] => self == Engine::Podman,
-            _ => false,
-        };
-        if is_deferred { self.start(id) } else { Ok(()) }
+        let (policy, state) = facts.split_once(' ').unwrap_or_default();
+        let state: State = serde_json::from_str(state).context("cannot read its state")?;
+        if state.is_deferred(policy, is_boot && self == Engine::Podman) {
+            self.start(id)?;
+        }
+        Ok(())
     }
 
     fn run(self, arguments: &[&str]) -> anyhow::Result<String> {
@@ -261,5 +288,35 @@ impl Engine {
             self.run_as(command, &["start", id])?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn only_a_failed_start_is_repeated() {
+        let is_started = |state: Value, policy, is_boot| {
+            serde_json::from_value::<State>(state)
+                .unwrap()
+                .is_deferred(policy, is_boot)
+        };
+        assert!(is_started(json!({"Error": DEFERRED}), "unless-stopped", false));
+        assert!(!is_started(json!({"Error": DEFERRED}), "no", true));
+        assert!(!is_started(json!({"Error": MOVED}), "always", true));
+        assert!(!is_started(json!({"Error": ""}), "always", false));
+        assert!(is_started(json!({"Error": ""}), "always", true));
+        assert!(!is_started(
+            json!({"StartedAt": "0001-01-01T00:00:00Z"}),
+            "always",
+            true
+        ));
+        let stopped = json!({"Error": DEFERRED, "StoppedByUser": true});
+        assert!(!is_started(stopped.clone(), "always", false));
+        assert!(!is_started(stopped.clone(), "unless-stopped", true));
+        assert!(is_started(stopped, "always", true));
     }
 }

@@ -193,7 +193,7 @@ def facts(name):
         raise Failure(f"no such container: {name}")
     process = int(read(f"{RUNNING}/{name}.pid") or 0)
     return {
-        ".Id": name, ".ID": name, ".State.Pid": process, ".State.Running": bool(process), ".State.Error": read(f"{RUNNING}/{name}.error"),
+        ".Id": name, ".ID": name, ".State.Pid": process, ".State": {"Running": bool(process), "Error": read(f"{RUNNING}/{name}.error")},
         ".State.Status": "running" if process else "exited", ".HostConfig.AutoRemove": False, ".HostConfig.RestartPolicy.Name": "always",
     }
 

@@ -39,6 +39,8 @@ pub enum Rule {
     Kept,
     /// A volume keeps its files until each worker that has created or used it has removed it.
     Spared,
+    /// An upgrade ends no container.
+    Undisturbed,
     /// No call blocks beyond its limit.
     Prompt,
     /// A worker that reaches the cluster starts a container. Only if another one may hold the volume does
