@@ -43,8 +43,8 @@ ExecStop=podman rm --force --ignore site
 WantedBy=multi-user.target
 """
 # The plugin starts only once the unit has run Podman.
-LATE_PLUGIN = """[Service]
-ExecStartPre=sh -c 'until systemctl is-failed site || ss -Hxl src /run/docker/plugins/quorumfs.sock | grep "LISTEN *[1-9]"; do sleep 0.1; done'
+LATE_PLUGIN = f"""[Service]
+ExecStartPre=sh -c 'until systemctl is-failed site || ss -Hxl src {SOCKET} | grep "LISTEN *[1-9]"; do sleep 0.1; done'
 """
 FAULTS = ("power cut", "cut link", "shutdown")
 ADD_POSTGRES = """
@@ -152,8 +152,8 @@ class Containers:
         self.one.wait_for(f"{self.engine} exec inside grep other file")
 
     def start_unit(self) -> None:
-        """A unit that is not ordered after the plugin starts at boot, at its first attempt. With the manual's order, a shutdown releases
-        the volume."""
+        """A unit that is not ordered after the plugin starts at boot, at its first attempt. With the manual's order, a shutdown
+        releases the volume."""
         self.other.run("podman volume create --driver quorumfs site")
         self.other.run("cat >/etc/systemd/system/site.service; systemctl enable site", UNIT)
         self.other.run("mkdir /etc/systemd/system/quorumfs-volumes.service.d; cd $_; cat >late.conf", LATE_PLUGIN)
@@ -186,7 +186,7 @@ class Containers:
         self.other.run(f"{self.engine} rm idle")
         self.other.wait_for(f"{{ {self.engine} volume rm data 2>&1 || true; }} | grep 'kept for w1'")
         self.one.wait_for(f"{self.engine} volume rm data")
-        assert "data" not in self.node.run("quorumfs ls volumes")
+        assert "volumes/data" not in self.node.run("quorumfs ls volumes")
 
     def sql(self, statement: str) -> str:
         return f'{self.engine} exec db psql -h /tmp -Atqc "{statement}"'
