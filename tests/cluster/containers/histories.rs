@@ -152,10 +152,7 @@ impl Judge<'_> {
     /// Runs `docker volume create` on a worker that reaches the cluster.
     fn create(&mut self, index: usize, at: usize) {
         let Volume { name, is_single, .. } = self.volumes[index];
-        let options = match is_single {
-            true => ["", "", "access=single"][self.below(3)],
-            false => "access=shared",
-        };
+        let options = if is_single { "" } else { "access=shared" };
         let mut result = Ok(());
         self.soon(HANG, || {
             result = self.site.docker(at, &format!("volume create {name} {options}"));

@@ -23,7 +23,8 @@ fn absent_worker_follows_a_rotation() {
     run(
         b,
         &format!(
-            "{CALL}; call Create data; call Mount data one; echo kept >{FILE}; call Unmount data one
+            "{CALL}; call Create data '' '\"access\": \"shared\"'
+            call Mount data one; echo kept >{FILE}; call Unmount data one
             cp {KEY} old-key; call Mount data one; ip link set eth0 down"
         ),
     );
