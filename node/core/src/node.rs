@@ -255,18 +255,14 @@ impl Node {
             let earlier = Vec::from_iter(earlier.filter_map(|(_, record)| record.zone.as_deref()));
             check_spelling(table.members.get(&self.own.id.slot)?.zone.as_deref()?, &earlier).err()
         });
-        let mut tasks = self.tasks.report().into_iter();
-        let public = tasks
-            .find(|task| task.name == "http-certificate")
-            .and_then(|task| task.retry_reason);
-        let all = [
-            parts.relocations.outdated_settings(),
-            ignored,
-            stuck,
-            spelling,
-            public,
-        ];
+        let all = [parts.relocations.outdated_settings(), ignored, stuck, spelling];
         Vec::from_iter(all.into_iter().flatten()).join("; ")
+    }
+
+    /// Returns why the files of the certificate for browsers are unusable, if they are.
+    pub fn http_certificate_error(&self) -> Option<String> {
+        let mut tasks = self.tasks.report().into_iter();
+        tasks.find(|task| task.name == "http-certificate")?.retry_reason
     }
 
     /// Installs the components, which lets the services handle requests. Only the first call has an effect.
@@ -330,8 +326,10 @@ impl Node {
             recovery_paths: parts.recovery_paths(),
             recovered_incidents: parts.recovered_incidents(),
             rebalance: has_data.then(|| parts.rebalancer.progress()).flatten(),
+            has_data,
             backups: parts.backup_jobs(),
             restores: parts.unfinished_restores(),
+            full_quotas: parts.context.view().full_quotas(),
             membership_conflict,
             partitions: health.partitions,
             clock_problems: health.clock_problems,
@@ -530,6 +528,7 @@ impl Node {
             recovery_seconds_to_go: recovery.seconds_to_go,
             lost_chunks: recovery.lost_chunks,
             recovered_incidents: parts.recovered_incidents(),
+            full_quotas: parts.context.view().full_quotas(),
             backups: parts.backup_jobs(),
             corrupt_replicas,
             repaired_replicas,

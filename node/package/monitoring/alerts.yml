@@ -84,7 +84,7 @@ groups:
           summary: The disk of {{ $labels.instance }} returned corrupt data
           description: Corrupt replicas are repaired from healthy ones automatically. Check the disk, for example with smartctl.
       - alert: QuorumFSNeedsRepair
-        expr: max by (job, code, node) (quorumfs_problem{code=~"history_diverged|disk_errors|node_inactive|recovery_unfinished"}) == 1
+        expr: max by (job, code, node) (quorumfs_problem{code=~"history_diverged|disk_errors|node_inactive|recovery_unfinished|http_certificate_unusable"}) == 1
         for: 5m
         labels: { severity: warning }
         annotations:

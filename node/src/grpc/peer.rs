@@ -592,6 +592,7 @@ impl Peer for PeerService {
             recovery_seconds_to_go: recovery.seconds_to_go,
             version: env!("CARGO_PKG_VERSION").to_string(),
             outdated_settings: self.node.outdated_settings(parts),
+            http_certificate_error: self.node.http_certificate_error(),
             profile: Some(self.node.profile.get().into()),
             ending_certificates,
             certificate_ends,

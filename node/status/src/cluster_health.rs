@@ -61,10 +61,14 @@ pub struct Facts {
     pub recovered_incidents: u64,
     /// The paths of the first few of these directories.
     pub recovery_paths: Vec<String>,
+    /// Whether files or snapshots refer to any data.
+    pub has_data: bool,
     /// The backup jobs.
     pub backups: Vec<BackupJobView>,
     /// The unfinished restores from backups.
     pub restores: Vec<BackupRestore>,
+    /// The number of quotas that are full, or nearly so.
+    pub full_quotas: u64,
     /// The state of the rebalance, if there is file data to move.
     pub rebalance: Option<RebalanceProgress>,
     /// The evidence that this node's peers belong to another cluster, or that two nodes have one identity.
@@ -126,13 +130,7 @@ pub fn assess(mut facts: Facts) -> Assessment {
     };
     let low_space =
         hardware.and_then(|hardware| hardware.low_space(&facts.members, facts.space_advice.as_deref()));
-    alerts.extend(
-        low_space
-            .iter()
-            .chain(&facts.recovered_files())
-            .chain(&facts.backup_problems())
-            .map(alert),
-    );
+    alerts.extend(low_space.iter().chain(&facts.lesser_problems()).map(alert));
     let health = ClusterHealth {
         state,
         sentence: format!("{state:?}: {}.", facts.summary(survives.nodes)),
@@ -332,9 +330,21 @@ impl Facts {
         problems
     }
 
-    fn recovered_files(&self) -> Option<Finding<'_>> {
+    /// Returns the problems that are also notices. They must not degrade the state: the cluster works, and a
+    /// rolling upgrade waits until it is healthy.
+    fn lesser_problems(&self) -> Vec<Finding<'_>> {
         let (incidents, paths) = (self.recovered_incidents, &self.recovery_paths);
-        (incidents > 0).then_some(Finding::RecoveredFiles { incidents, paths })
+        let recovered = (incidents > 0).then_some(Finding::RecoveredFiles { incidents, paths });
+        let certificates = self.members.iter().filter_map(|member| {
+            let error = member.report.as_ref()?.said.http_certificate_error.as_ref()?;
+            Some(Finding::HttpCertificateUnusable(member.id.slot, error))
+        });
+        Vec::from_iter(
+            recovered
+                .into_iter()
+                .chain(self.backup_problems())
+                .chain(certificates),
+        )
     }
 
     /// A node without a leader may have missed the last successes.
@@ -353,13 +363,20 @@ impl Facts {
     }
 
     fn notices(&self) -> Vec<String> {
-        // Recovered files must not degrade the state: the cluster works, and a rolling upgrade waits until it
-        // is healthy.
-        let mut notices = Vec::from_iter(self.recovered_files().as_ref().map(Finding::text));
-        notices.extend(self.backup_problems().iter().map(Finding::text));
+        let mut notices = Vec::from_iter(self.lesser_problems().iter().map(Finding::text));
         let running = self.restores.iter().filter(|restore| restore.may_be_running);
         notices.extend(running.map(|restore| Finding::RestoreUnfinished(restore).text()));
         notices.extend(self.notices.iter().chain(&self.space_advice).cloned());
+        // It names no directory, because every token may read the status.
+        if self.full_quotas > 0 {
+            notices.push(format!(
+                "less than a tenth is left of {}, and writes fail at a full quota; `quorumfs quota list` shows the usage",
+                counted(self.full_quotas, "quota")
+            ));
+        }
+        if self.has_data && self.backups.is_empty() && self.is_informed() {
+            notices.push("there is no backup job, and snapshots do not outlast the cluster; `quorumfs backup add NAME` adds one".into());
+        }
         if self.is_pair() {
             notices.push("two nodes cannot tolerate a failure: add a third, which can be a small machine with `--witness`".to_string());
         }

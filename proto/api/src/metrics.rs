@@ -102,6 +102,8 @@ pub struct ClusterIndicators {
     pub lost_chunks: u64,
     /// Entries of the recovery directories: one for each incident in which a mount stored files there.
     pub recovered_incidents: u64,
+    /// Directories whose quota has less than a tenth of its bytes or inodes left.
+    pub full_quotas: u64,
     /// The backup jobs, as in `/status`.
     pub backups: Vec<crate::backups::BackupJobView>,
     /// Replicas on this node that were found to be corrupt since it started.

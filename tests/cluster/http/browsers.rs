@@ -230,10 +230,20 @@ fn the_second_certificate_is_chosen_and_reloaded() {
     let own = shown(node, "unknown.example.com");
     assert!(own.contains("localhost"), "{own}");
     assert_eq!(shown(node, "files.example.org"), own);
-    wait_for("the status has a notice", HANG, || {
-        administer(&sandbox, &cluster, "quorumfs status || true")
-            .contains("fullchain.pem: it has no certificate")
+    // The webhook gets every entry of this list.
+    let problem = || {
+        let status = administer(&sandbox, &cluster, "quorumfs --json status || true");
+        let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
+        let problems = status["cluster_health"]["problems"].as_array().expect("a list");
+        let found = problems
+            .iter()
+            .find(|found| found["code"] == "http_certificate_unusable");
+        found.map_or(String::new(), |found| found["text"].to_string())
+    };
+    wait_for("the node has a problem", HANG, || {
+        problem().contains("fullchain.pem: it has no certificate")
     });
+    assert!(administer(&sandbox, &cluster, "quorumfs status").contains("it has no certificate"));
     run(&sandbox, "cp first.pem fullchain.pem");
     wait_for("the certificate is shown", HANG, || {
         shown(node, "files.example.org") == "first"
@@ -253,15 +263,14 @@ fn the_second_certificate_is_chosen_and_reloaded() {
     ] {
         run(&sandbox, change);
         cluster.wait_log(1, reason, HANG);
-        wait_for("the status has a notice", HANG, || {
-            administer(&sandbox, &cluster, "quorumfs status || true").contains(reason)
-        });
+        wait_for("the node has a problem", HANG, || problem().contains(reason));
         assert_eq!(shown(node, "files.example.org"), "first");
     }
     run(&sandbox, "cp second.key privkey.pem");
     wait_for("the renewed certificate is shown", HANG, || {
         shown(node, "files.example.org") == "second"
     });
+    wait_for("the problem has ended", HANG, || problem().is_empty());
 
     // Only browsers are redirected.
     let plain = format!("curl -sS -w '%{{redirect_url}}' 'http://{node}/browse/a%20b/?view=grid'");

@@ -299,7 +299,8 @@ fn verdict_on(problem: &health::Problem) -> Option<CheckResult> {
         // Their text may quote the error of a backup job.
         "backup_overdue" | "backup_corrupt" | "restore_unfinished" => None,
         _ if problem.text.contains(health::OTHER_CLUSTER) => Some(Problem),
-        code => (code == "starting" || problem.disk.is_some()).then_some(Notice),
+        "starting" | "http_certificate_unusable" => Some(Notice),
+        _ => problem.disk.is_some().then_some(Notice),
     }
 }
 

@@ -233,6 +233,17 @@ impl View {
             .any(|quota| quota.limits.is_some_and(|limits| limits.bytes.is_some()))
     }
 
+    /// Returns the number of quotas that have less than a tenth of their bytes or inodes left. A write that
+    /// does not fit is refused as a whole, so the usage seldom reaches the limit itself.
+    pub fn full_quotas(&self) -> u64 {
+        let is_near = |limit: Option<u64>, used: u64| limit.is_some_and(|limit| used >= limit - limit / 10);
+        let full = self.summary.quotas.records.values().filter(|quota| {
+            let limits = quota.limits.unwrap_or_default();
+            is_near(limits.bytes, quota.used.bytes) || is_near(limits.inodes, quota.used.inodes)
+        });
+        full.count() as u64
+    }
+
     /// Whether there are any quotas.
     pub fn has_quotas(&self) -> bool {
         !self.summary.quotas.records.is_empty()

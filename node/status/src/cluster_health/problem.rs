@@ -110,6 +110,7 @@ pub(super) enum Finding<'a> {
     NodeRebuilding(Slot),
     NodeFull(Slot, &'a MemberReport),
     CertificateExpiring(Slot, &'a str, &'a wire::EndingCertificate),
+    HttpCertificateUnusable(Slot, &'a str),
     DiskLost(Slot, &'a DiskStatus),
     DiskSilent(Slot, &'a DiskStatus),
     DrainStuck(Slot, &'a DiskStatus),
@@ -190,6 +191,9 @@ impl Finding<'_> {
             Finding::NodeRebuilding(slot) => ("node_rebuilding", "healing", Some(slot)),
             Finding::NodeFull(slot, _) => ("node_full", "full", Some(slot)),
             Finding::CertificateExpiring(slot, ..) => ("certificate_expiring", "certificates", Some(slot)),
+            Finding::HttpCertificateUnusable(slot, _) => {
+                ("http_certificate_unusable", "http-cert", Some(slot))
+            }
             Finding::DiskLost(slot, _) => ("disk_lost", "disk", Some(slot)),
             Finding::DiskSilent(slot, _) => ("disk_silent", "disk", Some(slot)),
             Finding::DrainStuck(slot, _) => ("drain_stuck", "disk", Some(slot)),
@@ -276,6 +280,9 @@ impl Finding<'_> {
                 format!("node {slot} is being rebuilt, and becomes a voter once it has fetched its data")
             }
             Finding::NodeFull(slot, report) => full(*slot, report),
+            Finding::HttpCertificateUnusable(slot, why) => {
+                format!("node {slot} needs a valid http-cert and its http-key, readable by the node's user: {why}")
+            }
             Finding::DiskLost(slot, disk) | Finding::DiskSilent(slot, disk) | Finding::DrainStuck(slot, disk) => {
                 let verb = if disk.state == DiskState::Failed { "has" } else { "is" };
                 let cause = disk.problem.as_ref().map_or(String::new(), |problem| format!(": {problem}"));

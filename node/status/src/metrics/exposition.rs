@@ -116,6 +116,7 @@ fn indicators(families: &mut Families, report: &ClusterIndicators) {
         "quorumfs_missing_bytes" "Bytes of the missing chunks." report.missing_bytes as f64,
         "quorumfs_lost_chunks" "Missing chunks that no node has, as confirmed by all nodes." report.lost_chunks as f64,
         "quorumfs_recovered_incidents" "Entries of the directories quorumfs-recovered, whose files await an administrator." report.recovered_incidents as f64,
+        "quorumfs_full_quotas" "Directories whose quota has less than a tenth of its bytes or inodes left." report.full_quotas as f64,
         "quorumfs_sessions" "Mounts, and nodes that serve REST." report.sessions as f64,
         "quorumfs_locked_files" "Files with locks recorded in the cluster." report.locked_files as f64,
         "quorumfs_leases" "Leases that this node has granted, as the leader." report.leases as f64,
