@@ -133,6 +133,14 @@ impl Reports {
         })
     }
 
+    /// Returns the file data that would fit into the headroom that [`Self::beyond_reserved`] keeps free.
+    pub fn margin_bytes(&self, reserved_bytes: u64) -> u64 {
+        let margin = |bytes| with_headroom(bytes) - bytes;
+        let shares = self.nodes.keys().map(|id| self.share_of(id, reserved_bytes));
+        let on_nodes = shares.map(margin).fold(0, u64::saturating_add);
+        margin(reserved_bytes).max(on_nodes / self.spread.copies().max(1) as u64)
+    }
+
     /// Returns the part of the leader's `accepted_bytes` that the forecast may not include yet.
     pub fn unreported_bytes(&self, accepted_bytes: u64) -> u64 {
         let oldest = self.nodes.values().map(|space| space.accepted_before).min();

@@ -150,6 +150,47 @@ fn write_then_read(path: &Path, mebibytes: usize) {
 }
 
 #[test]
+fn full_quotas_and_the_lack_of_backups_are_notices() {
+    let sandbox = Sandbox::light("quota-notices");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let mount = cluster.mount();
+    let run = |script: &str| shell(&cluster.script_in(mount.directory(), script));
+    // A notice leaves the exit code at 0, or the script would fail.
+    let status = || run("quorumfs status");
+    let expect_full = |count: u32| {
+        wait_for("the metric counts the full quotas", HANG, || {
+            let metrics = cluster.http(1).get("/metrics?format=prometheus").text();
+            metrics.contains(&format!("\nquorumfs_full_quotas {count}\n"))
+        });
+    };
+    wait_for("the cluster is healthy", HANG, || {
+        run("quorumfs status || true").contains("Healthy")
+    });
+    run("mkdir large many; quorumfs quota set /large --bytes 1000000; quorumfs quota set /many --inodes 2");
+    assert!(!status().contains("no backup job"));
+
+    run("head -c 500000 /dev/urandom >large/file; touch many/one; sync . large/file");
+    wait_for("the status asks for a backup", HANG, || {
+        status().contains("no backup job")
+    });
+    expect_full(0);
+    assert!(!status().contains("full quota"));
+
+    // The last write is refused as a whole, so some of the quota is left.
+    run("fails quota dd if=/dev/urandom of=large/more bs=64k count=99; touch many/two; sync . large/more");
+    expect_full(2);
+    assert!(status().contains("left of 2 quotas"));
+
+    run("quorumfs backup add nightly; quorumfs quota set /large --bytes 1GiB; quorumfs quota remove /many");
+    expect_full(0);
+    let relieved = status();
+    assert!(
+        !relieved.contains("full quota") && !relieved.contains("no backup job"),
+        "{relieved}"
+    );
+}
+
+#[test]
 fn reserved_space_is_writable_on_full_disks() {
     const MEBIBYTES: usize = 48;
     let sandbox = Sandbox::heavy("set-aside");
@@ -177,6 +218,11 @@ fn reserved_space_is_writable_on_full_disks() {
         .find_map(Result::err)
         .expect("a full disk");
     assert_eq!(full.raw_os_error(), Some(libc::ENOSPC), "{full}");
+    // The margin beside a reservation is over 80 MiB.
+    wait_for("df shows that the disks are full", HANG, || {
+        let space = nix::sys::statvfs::statvfs(mount.directory()).expect("statvfs");
+        space.blocks_available() * space.fragment_size() < 24 << 20
+    });
     // Another mount writes, as another machine would after a failover.
     shell(&format!(
         "head -c {MEBIBYTES}M /dev/urandom >'{1}'; dd if='{1}' of='{0}' bs=1M conv=notrunc,fsync status=none; cmp '{0}' '{1}'",

@@ -619,7 +619,8 @@ impl SpaceMonitor {
     }
 
     /// Like [`SpaceMonitor::cluster_bytes`], but also counts as free what writes would wait for: unprotected
-    /// snapshots, the deleted files in `view`, and chunks that are not swept yet.
+    /// snapshots, the deleted files in `view`, and chunks that are not swept yet. The margin beside
+    /// reservations is neither free nor used.
     pub fn usable_bytes(&self, view: &View) -> Result<(u64, u64), StorageFault> {
         let (capacity_bytes, _) = self.cluster_bytes();
         let now = self.sample();
@@ -633,10 +634,13 @@ impl SpaceMonitor {
         };
         let capacity_bytes = capacity_bytes.max(swept_bytes.saturating_add(referenced_bytes.unwrap_or(0)));
         let coming_bytes = self.judge(SpaceView::reclaimable_bytes) + view.departing_bytes(recent_index)?;
-        Ok((
-            capacity_bytes,
-            capacity_bytes.min(swept_bytes.saturating_add(coming_bytes)),
-        ))
+        let free_bytes = capacity_bytes.min(swept_bytes.saturating_add(coming_bytes));
+        let margin_bytes = self
+            .view()
+            .present
+            .margin_bytes(view.reserved_bytes())
+            .min(free_bytes);
+        Ok((capacity_bytes - margin_bytes, free_bytes - margin_bytes))
     }
 
     fn sample(&self) -> Sample {
