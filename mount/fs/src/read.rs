@@ -76,6 +76,8 @@ enum Method {
 /// The data of a range as of one moment.
 #[derive(Debug)]
 struct RangeView {
+    /// See [`is_overtaken`].
+    is_overtaken: bool,
     /// The version of the committed data.
     version: u64,
     /// The requested range, clipped to the end of the file.
@@ -147,6 +149,10 @@ impl<C: Cluster> Reads<C> {
         let (mut growth_retries, mut shrinks, mut can_shrink) = (0, 0, true);
         loop {
             let view = self.view(&file.open_inode, range.clone()).await?;
+            if view.is_overtaken {
+                Box::pin(self.set_overtaken_aside(&file.open_inode)).await?;
+                continue;
+            }
             let end = view.range.end;
             if offset == 0 && end > 0 {
                 self.metadata
@@ -199,6 +205,17 @@ impl<C: Cluster> Reads<C> {
                 }
                 other => return other,
             }
+        }
+    }
+
+    /// Retries the data that [`is_overtaken`], which moves it to the recovery directory. Fails if there is no
+    /// space for that either, because a read would mix the file with data that will never be part of it.
+    async fn set_overtaken_aside(&self, open_inode: &OpenInode<C>) -> Result<(), FsError> {
+        let _recorded = self.committer.commit(open_inode, Scope::Everything).await;
+        check_interrupted()?;
+        match is_overtaken(&open_inode.state.lock()) {
+            true => Err(FsError::Io),
+            false => Ok(()),
         }
     }
 
@@ -733,8 +750,15 @@ fn view_of<Put>(state: &InodeState<Put>, range: Range<u64>) -> Result<RangeView,
     };
     Ok(RangeView {
         version: state.committed_version().unwrap_or(0),
+        is_overtaken: is_overtaken(state),
         range,
         dirty,
         extents,
     })
+}
+
+/// Whether another client has changed the file while data of this mount awaits space.
+fn is_overtaken<Put>(state: &InodeState<Put>) -> bool {
+    let awaiting = state.pending().awaiting_space();
+    awaiting.is_some_and(|awaiting| state.committed_version() > Some(awaiting.content_version))
 }
