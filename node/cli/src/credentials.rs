@@ -218,7 +218,7 @@ pub fn to_check(node: &Node, since: Option<Timestamp>) -> anyhow::Result<Vec<Str
         printable(&format!(
             "the public bucket /{}: `quorumfs public remove {}`",
             bucket.path,
-            operands([&bucket.path])
+            operands([format!("/{}", bucket.path)])
         ))
     });
     Ok(credentials

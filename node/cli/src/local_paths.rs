@@ -11,6 +11,7 @@
 //! whose source is hidden by `fsname` or a token; it must be accessed to find out whether it shows the
 //! cluster's root.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
@@ -60,6 +61,7 @@ pub fn check(command: &Command, node: impl Fn() -> anyhow::Result<Node>) -> anyh
     let mounts = Vec::from_iter(table.iter().filter_map(Mount::of));
     // Unlike getcwd(3), this also names a directory that has been deleted.
     let current = std::fs::read_link("/proc/self/cwd").unwrap_or_default();
+    let mut shows_root = BTreeMap::new();
     for path in paths_of(command) {
         if path.is_empty() || mounts.is_empty() {
             continue;
@@ -69,8 +71,11 @@ pub fn check(command: &Command, node: impl Fn() -> anyhow::Result<Node>) -> anyh
         };
         let mount = inside.mount;
         let entrance = inside.entrance;
+        if mount.directory.is_none() && !shows_root.contains_key(&mount.point) {
+            shows_root.insert(&mount.point, mount.shows_root(&node()?)?);
+        }
         let directory = match &mount.directory {
-            None if mount.shows_root(&node()?)? => Some(Path::new("/")),
+            None if shows_root[&mount.point] => Some(Path::new("/")),
             known => known.as_deref(),
         };
         let from_root = normalized(Path::new(path));
@@ -142,8 +147,11 @@ fn paths_of(command: &Command) -> Vec<&String> {
         Command::Rm(RmArgs { paths, .. }) => paths.iter().collect(),
         Command::Restore(restore) => std::iter::once(&restore.path).chain(&restore.to).collect(),
         Command::Token {
-            action: TokenAction::Create { directory, .. },
+            action: TokenAction::Create { directory, .. } | TokenAction::Forget { directory },
         } => directory.iter().collect(),
+        Command::Token {
+            action: TokenAction::Grant { directory, .. },
+        } => vec![directory],
         _ => Vec::new(),
     }
 }

@@ -255,6 +255,11 @@ fn mounted_path_is_not_misread() {
                 fails "probably mean '/work/x'" quorumfs $command "$path"
             done
         done
+        for command in share 'quota get' 'quota list' 'quota remove' 'public add' 'public remove' 'snapshot exclude' 'snapshot include' \
+            'snapshot purge' 'token create t --directory' 'token grant t' 'token forget' 'invite m --mount --directory' \
+            'backup add b --directory' 'backup restore /none --to' 'rm /work/x'; do
+            fails "probably mean '/work/x'" quorumfs $command x
+        done
         test $(quorumfs get /x) = root; test $(quorumfs get /work/x) = work
         mkdir -p "$top$top"; echo literal >"$top$top/x"; test $(quorumfs get "$top/x") = literal"#,
     ));
