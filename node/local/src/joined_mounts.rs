@@ -146,6 +146,11 @@ impl JoinedMount {
     }
 }
 
+/// Returns the `identity-file` of the mount that has this token file.
+pub fn identity_file(token_file: &str) -> PathBuf {
+    Path::new(token_file).with_extension("identity")
+}
+
 /// Whether this machine has joined mounts, and no node that this user could find through the settings in
 /// `file`.
 pub fn is_client(file: &Path) -> bool {

@@ -181,7 +181,40 @@ fn six_commands_of_the_readme_give_three_nodes_and_a_mount() {
     run(
         desk,
         "fails 'was undone' quorumfs join /mnt/other <invitation; cmp before /etc/fstab
-        test ! -e /mnt/other; test ! -e /etc/quorumfs/mounts/mnt-other.token",
+        test ! -e /mnt/other; test -z \"$(find /etc/quorumfs/mounts -name 'mnt-other.*')\"",
+    );
+}
+
+#[test]
+fn the_fence_of_a_joined_mount_outlasts_a_remount() {
+    let sandbox = Sandbox::light("setup-fence");
+    let [a, desk] = &machines(&sandbox, &programs(), ["a", "desk"]);
+    a.run_checked(INSTALL);
+    desk.run_checked(INSTALL);
+    run(
+        a,
+        "quorumfs init 10.99.0.1; quorumfs invite desk --mount >../../desk/home/invitation",
+    );
+    run(
+        desk,
+        "quorumfs join /mnt/work <invitation; echo kept >/mnt/work/file; quorumfs sync /mnt/work",
+    );
+    run(
+        a,
+        r"quorumfs mounts fence $(quorumfs mounts | awk '/mnt\/work/ { print $1 }')",
+    );
+    run(
+        desk,
+        "identity=/etc/quorumfs/mounts/mnt-work.identity
+        umount /mnt/work; fails \"delete $identity\" mount /mnt/work
+        rm $identity; mount /mnt/work; grep kept /mnt/work/file",
+    );
+    // The fence of a machine ends without that step.
+    run(a, "quorumfs machines fence desk; quorumfs machines unfence desk");
+    run(
+        desk,
+        "umount /mnt/work; mount /mnt/work; grep kept /mnt/work/file
+        quorumfs leave; rmdir /etc/quorumfs/mounts",
     );
 }
 

@@ -18,7 +18,7 @@ use quorumfs_api::snapshots::SnapshotsView;
 use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::files::entries;
 use quorumfs_api_client::{Connection, Node, decode, encoded, has_error_code};
-use quorumfs_local::joined_mounts::{FILESYSTEM_TYPE, FSTAB, JoinedMount, resolved};
+use quorumfs_local::joined_mounts::{FILESYSTEM_TYPE, FSTAB, JoinedMount, identity_file, resolved};
 use quorumfs_local::output::{complain, operands, print_result};
 use quorumfs_local::settings::{CA_DIRECTORY, DEFAULT_FILE, Settings};
 use quorumfs_local::system::{self, systemctl};
@@ -180,6 +180,7 @@ fn leave_mount(directory: &Path) -> anyhow::Result<String> {
             "\nUnless another machine uses its token, run `quorumfs token revoke {}` on a node.",
             id.unwrap_or("NAME")
         );
+        system::remove(&identity_file(&mount.token_file))?;
         system::remove(mount.token_file.as_ref())?;
     }
     system::rewrite(FSTAB, &fstab)?;

@@ -35,8 +35,9 @@ pub enum MountsAction {
     },
     /// Shut a mount out, before you start its services on another machine.
     ///
-    /// Once this succeeds, the mount changes nothing and holds no locks until somebody mounts it again.
-    /// Changes that it does not commit within four seconds are lost. The mount need not be reachable.
+    /// Once this succeeds, the mount changes nothing and holds no locks. One from `join` cannot be mounted
+    /// again until its identity file is deleted. Changes that it does not commit within four seconds are
+    /// lost. The mount need not be reachable.
     Fence {
         /// The session, as shown by `quorumfs mounts --all`.
         #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]

@@ -11,7 +11,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use quorumfs_client::TokenFile;
 use quorumfs_local::invitation::Pasted;
-use quorumfs_local::joined_mounts::{FSTAB, TOKENS, resolved};
+use quorumfs_local::joined_mounts::{FSTAB, TOKENS, identity_file, resolved};
 use quorumfs_local::progress::in_background;
 use quorumfs_local::system::{self, systemctl};
 use quorumfs_local::updatedb;
@@ -103,6 +103,7 @@ pub fn set_up(invitation: &Pasted, directory: &str, flags: &[&str]) -> anyhow::R
             let _ = fs::remove_dir(directory);
         }
         if old_token.is_empty() {
+            system::remove(&identity_file(&file))?;
             system::remove(file.as_ref())
         } else {
             system::write(file.as_ref(), &old_token, 0o600, 0)
@@ -214,7 +215,8 @@ fn with_entry(fstab: &str, directory: &str, file: &str, flags: &[&str]) -> anyho
         "\n"
     };
     Ok(Some(format!(
-        "{fstab}{separator}{SOURCE} {escaped} quorumfs {option},{},{OPTIONS}{at_boot} 0 0\n",
+        "{fstab}{separator}{SOURCE} {escaped} quorumfs {option},identity-file={},{},{OPTIONS}{at_boot} 0 0\n",
+        identity_file(file).display(),
         flags.join(",")
     )))
 }
