@@ -196,6 +196,7 @@ def test_share(machines: list[Machine]) -> None:
     office = share.Share(machines, SOURCE)
     step("installation", office.set_up)
     step("CTDB", office.add_ctdb)
+    step("open files", office.check_share_modes)
     for server in office.servers:
         step(f"power cut of {server.name}", functools.partial(office.cut_power, server))
         step(f"return of {server.name}", functools.partial(office.restore_power, server))

@@ -41,6 +41,29 @@ while True:
     connection.closeFile(tree, file)
     time.sleep(0.05)
 """
+# Opens a document on the first server as an office program does, and tries to change it through the second.
+RIVALS = """
+import io, sys
+from impacket.nt_errors import STATUS_SHARING_VIOLATION
+from impacket.smb3structs import FILE_SHARE_READ
+from impacket.smbconnection import SessionError, SMBConnection
+
+first, second = (SMBConnection(address, address) for address in sys.argv[1:])
+for connection in (first, second):
+    connection.login("anna", "word")
+tree = first.connectTree("office")
+document = first.createFile(tree, "budget", shareMode=FILE_SHARE_READ)
+save = lambda: second.putFile("office", "budget", io.BytesIO(b"rival").read)
+for change in (save, lambda: second.deleteFile("office", "budget")):
+    try:
+        change()
+    except SessionError as error:
+        assert error.getErrorCode() == STATUS_SHARING_VIOLATION, error
+    else:
+        sys.exit("the second server has changed a document that is open on the first")
+first.closeFile(tree, document)
+save()
+"""
 
 
 class Share:
@@ -96,6 +119,14 @@ class Share:
         self.wait_until_healthy()
         self.set_password()
         self.desk.run("cat >/writer; touch /flushed", WRITER)
+
+    def check_share_modes(self) -> None:
+        """Each server sees the files that are open on the other."""
+        # With equal device numbers, this would pass without the recipe's module `fileid`.
+        assert len({server.run(f"stat -c %d {SHARED}") for server in self.servers}) == len(self.servers)
+        for server in self.servers:
+            self.desk.wait_for(f"{SMBCLIENT.replace(ADDRESS, server.address)} -c ls")
+        self.desk.run(f"/usr/bin/python3 - {self.a.address} {self.b.address}", RIVALS)
 
     def cut_power(self, server: Machine) -> None:
         """Cuts the power in the worst case: `server` has the address, holds the lock of CTDB, and leads the cluster."""
