@@ -109,6 +109,7 @@ pub fn nas_recipe() -> String {
     shell_functions([
         ("create_users", block(NAS, "groupadd --gid")),
         ("move_in", block(NAS, "rsync -aHAXS").replace("root@nas:/", "")),
+        ("switch_over", block(NAS, "mv -T /mnt/shared/office.incoming")),
         ("make_team_folder", block(NAS, "chgrp office")),
         ("set_password", block(NAS, "smbpasswd -a").replace("-a", "-s -a")),
         (

@@ -70,7 +70,12 @@ fn nas_recipe_works_and_samba_is_cheap() {
         "mkdir -p srv/office; cd srv/office; echo old >old; ln old link; chown anna: old; chmod 600 old
         setfacl -m u:ben:r old; setfattr -n user.tag -v red old",
     );
-    run("move_in; make_team_folder");
+    run("move_in; move_in; switch_over; make_team_folder");
+    // A repetition spares newer work.
+    run(
+        "echo new >/mnt/shared/office/new; move_in; (set -e; switch_over) 2>&1 | grep 'not empty'
+        rm -r /mnt/shared/office/new /mnt/shared/office.incoming",
+    );
     let describe = "stat -c '%n %u %g %a %h %y' *; getfacl -n *; getfattr -d *; cat *";
     assert_eq!(
         run(&format!("cd /mnt/shared/office; {describe}")),
