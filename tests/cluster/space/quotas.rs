@@ -181,7 +181,9 @@ fn full_quotas_and_the_lack_of_backups_are_notices() {
     expect_full(2);
     assert!(status().contains("left of 2 quotas"));
 
-    run("quorumfs backup add nightly; quorumfs quota set /large --bytes 1GiB; quorumfs quota remove /many");
+    run(
+        "quorumfs backup add nightly 2>&1; quorumfs quota set /large --bytes 1GiB; quorumfs quota remove /many",
+    );
     expect_full(0);
     let relieved = status();
     assert!(
