@@ -151,14 +151,17 @@ async fn write_awaiting_space_spares_newer_data() {
 async fn overtaken_write_is_not_read() {
     let (cluster, [one, other], file, _) = with_write_awaiting_space().await;
     assert_eq!(contents(&one, "file").await, b"older");
-    cluster.is_full.store(false, SeqCst);
-    save(&other, "file", b"fresh").await;
-    cluster.is_full.store(true, SeqCst);
+    let writer = other
+        .open(file, super::support::read_write())
+        .await
+        .unwrap()
+        .handle;
+    resize(&other, file, writer, 0).await.unwrap();
     let reader = one.open(file, super::support::read_write()).await.unwrap().handle;
     let read = one.read(reader, 0, 5, Transfer::default()).await;
     assert_eq!(read, Err(FsError::Io));
     cluster.is_full.store(false, SeqCst);
-    assert_eq!(contents(&one, "file").await, b"fresh");
+    assert_eq!(super::support::read(&one, reader, 0, 5).await.len(), 0);
     assert_eq!(saved(&other, "file").await.size, 5);
 }
 
