@@ -96,7 +96,10 @@ impl<'a> Cluster<'a> {
         if self.point.read_dir()?.next().is_some() {
             return Ok(false);
         }
-        for snapshot in self.point.join(&self.snapshots_name).read_dir()? {
+        for snapshot in if_exists(self.point.join(&self.snapshots_name).read_dir())?
+            .into_iter()
+            .flatten()
+        {
             if if_exists(snapshot?.path().read_dir())?.is_some_and(|mut entries| entries.next().is_some()) {
                 return Ok(false);
             }

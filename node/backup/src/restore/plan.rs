@@ -16,7 +16,7 @@ use quorumfs_api::transfer::Details;
 use self::Action::{Add, Replace};
 use self::Outcome::{Failed, Kept};
 use self::State::{Done, Planned};
-pub(super) use self::entries::{Listed, outdated_log};
+pub(super) use self::entries::Listed;
 use super::Restore;
 use super::sharing::{Origins, Space};
 use super::source::Source;
@@ -120,6 +120,8 @@ pub(super) struct Plan<'a> {
     pub(super) progress: Progress,
     /// The earlier permissions of the directories that this user had to open up.
     pub(super) opened_up: BTreeMap<Vec<u8>, Permissions>,
+    /// The files of the target that may differ from the backup, and stay or have yet to be replaced.
+    pub(super) unrestored_files: HashSet<Vec<u8>>,
     /// The target's inodes with several names that stand for an inode of the backup.
     claimed: HashSet<u64>,
     /// The paths of the directories still to be planned whose exact names the target lists.
@@ -151,6 +153,7 @@ impl<'a> Plan<'a> {
             faults: source.faults,
             progress: Progress::new("compared", None),
             opened_up: BTreeMap::new(),
+            unrestored_files: HashSet::new(),
             claimed: HashSet::new(),
             listed_directories: HashSet::from([target.to.clone()]),
             named_buckets: HashSet::new(),

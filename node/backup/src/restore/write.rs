@@ -21,7 +21,7 @@ use super::access;
 use super::plan::Action::{Replace, Update};
 use super::plan::Outcome::{Added, Equal, Failed, Kept, Own, Replaced};
 use super::plan::State::{Done, Planned};
-use super::plan::{COLLIDES, Extra, Group, Item, Listed, Plan, State, outdated_log};
+use super::plan::{COLLIDES, Extra, Group, Item, Listed, Plan, State};
 use super::source::Source;
 use super::target::Target;
 use crate::connection::Progress;
@@ -178,20 +178,14 @@ impl<'a, 'b> Writer<'a, 'b> {
             return;
         }
         let mut live = self.target.root.below(&group.path).map(Listed::new);
-        let unrestored = live
-            .as_ref()
-            .map(|live| self.plan.unrestored_names(group.entries.iter(), &live.directory));
-        let mut unrestored = unrestored.unwrap_or_default();
+        if let Ok(live) = &live {
+            self.plan.note_unrestored(group.entries.iter(), &live.directory);
+        }
         for item in &mut group.entries {
             self.attempt(item, |writer, item, record| {
                 let live = live
                     .as_mut()
                     .map_err(|error| io::Error::new(error.kind(), error.to_string()))?;
-                let path = writer.target.path_of(&record.path);
-                if let Some(reason) = outdated_log(split(&path).1, &unrestored) {
-                    // A later pass writes it, if the other file has been restored by then.
-                    return Err(io::Error::new(ErrorKind::NotFound, reason).into());
-                }
                 if pass == Pass::Later {
                     let is_link = writer.plan.origins.link_for(record).is_some();
                     item.state = match writer.plan.compare(live, record)? {
@@ -204,7 +198,10 @@ impl<'a, 'b> Writer<'a, 'b> {
                     item.state = writer.write(&live.directory, record, item)?;
                 }
                 if item.state != Done(Kept) {
-                    unrestored.remove(split(&path).1);
+                    writer
+                        .plan
+                        .unrestored_files
+                        .remove(&writer.target.path_of(&record.path));
                 }
                 Ok(item.state)
             });
@@ -224,11 +221,15 @@ impl<'a, 'b> Writer<'a, 'b> {
             Ok(record) => record,
             Err(error) => return self.fatal = Some(error),
         };
-        let error = match action(self, item, &record) {
-            Ok(state) => return item.state = state,
-            Err(error) => error,
-        };
         let path = self.target.path_of(&record.path);
+        let error = match self.plan.outdated_log(&path) {
+            // A later pass writes it, if the other file has been restored by then.
+            Some(reason) => io::Error::new(ErrorKind::NotFound, reason).into(),
+            None => match action(self, item, &record) {
+                Ok(state) => return item.state = state,
+                Err(error) => error,
+            },
+        };
         match error.root_cause().downcast_ref().map(io::Error::kind) {
             _ if error.is::<Final>() => item.state = self.plan.fail(&path, &error),
             Some(ErrorKind::StorageFull | ErrorKind::ReadOnlyFilesystem | ErrorKind::NotConnected) => {

@@ -102,7 +102,7 @@ impl Plan<'_> {
             group.path = self.target.path_of(path);
             let state = self.plan_directory(&self.source.record(offset)?.details, &mut group);
             let state = state.unwrap_or_else(|error| self.fail(&group.path, &error));
-            group.own = Some(Item::new(offset, state));
+            group.own = Some(Item::new(offset, self.unless_outdated(&group.path, state)));
         }
         let mut inherited = group.own.as_ref().and_then(|own| inherited_from(own.state));
         let mut live = None;

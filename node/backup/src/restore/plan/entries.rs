@@ -6,7 +6,6 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 
 use anyhow::{Context as _, ensure};
-use quorumfs_local::output::printable;
 use quorumfs_local::tree::{Directory, Entry, Place, split};
 
 use super::Action::{Add, Replace};
@@ -46,17 +45,6 @@ impl Listed {
     }
 }
 
-/// If `name` is `X-*` or `X.*` for one of the `unrestored` files `X`, says why it must not be written. SQLite
-/// would apply an old `-wal` or `-journal` to the newer database.
-pub(in crate::restore) fn outdated_log(name: &[u8], unrestored: &HashSet<Vec<u8>>) -> Option<String> {
-    let mut ends = (0..name.len()).filter(|end| b"-.".contains(&name[*end]));
-    let end = ends.find(|end| unrestored.contains(&name[..*end]))?;
-    Some(format!(
-        "not restored, because it may be an outdated log of {}, which stays; if it is not, restore it alone with --only",
-        printable(&String::from_utf8_lossy(&name[..end]))
-    ))
-}
-
 impl Plan<'_> {
     pub(super) fn compare_entries(&mut self, group: &mut Group, live: &mut Listed) -> anyhow::Result<()> {
         for item in &mut group.entries {
@@ -67,18 +55,41 @@ impl Plan<'_> {
         Ok(())
     }
 
-    /// Returns the names of the `items` that exist in `live`, unless they are known to be as in the backup.
-    pub(in crate::restore) fn unrestored_names<'i>(
-        &self,
+    /// Notes those of the `items` that exist in `live`, unless they are known to be as in the backup.
+    pub(in crate::restore) fn note_unrestored<'i>(
+        &mut self,
         items: impl Iterator<Item = &'i Item>,
         live: &Directory,
-    ) -> HashSet<Vec<u8>> {
-        let unrestored = items.filter(|item| matches!(item.state, Planned(Replace) | Done(Kept | Failed)));
-        let records = unrestored.filter_map(|item| self.source.record(item.offset).ok());
-        let names = records.map(|record| split(&self.target.path_of(&record.path)).1.to_vec());
-        names
-            .filter(|name| !matches!(live.find(name), Ok(None)))
-            .collect()
+    ) {
+        for item in items.filter(|item| matches!(item.state, Planned(Replace) | Done(Kept | Failed))) {
+            if let Ok(record) = self.source.record(item.offset)
+                && let path = self.target.path_of(&record.path)
+                && !matches!(live.find(split(&path).1), Ok(None))
+            {
+                self.unrestored_files.insert(path);
+            }
+        }
+    }
+
+    /// If `path` is named `X-*` or `X.*` after an unrestored file `X`, says why it must not be written. SQLite
+    /// would apply an old `-wal` or `-journal` to the newer database.
+    pub(in crate::restore) fn outdated_log(&self, path: &[u8]) -> Option<String> {
+        let mut ends = path.len() - split(path).1.len()..path.len();
+        let end =
+            ends.find(|end| b"-.".contains(&path[*end]) && self.unrestored_files.contains(&path[..*end]))?;
+        Some(format!(
+            "not restored, because it may be an outdated log of {}, which stays; if it is not, restore it alone with --only",
+            self.target.shown(&path[..end])
+        ))
+    }
+
+    /// Returns `state`, unless that would write an outdated log at `path`.
+    pub(super) fn unless_outdated(&self, path: &[u8], state: State) -> State {
+        let Some(reason) = self.outdated_log(path).filter(|_| state.is_pending()) else {
+            return state;
+        };
+        self.warn(path, &reason);
+        Done(Kept)
     }
 
     /// Withholds the outdated logs among the pending entries of `group`, which is `path` in the backup, and
@@ -91,18 +102,16 @@ impl Plan<'_> {
         space: &mut Space,
     ) -> anyhow::Result<()> {
         let live = live.map(|live| &live.directory);
-        let decided = group.entries.iter().filter(|item| !item.state.is_pending());
-        let staying = live
-            .map(|live| self.unrestored_names(decided, live))
-            .unwrap_or_default();
+        if let Some(live) = live {
+            self.note_unrestored(group.entries.iter().filter(|item| !item.state.is_pending()), live);
+        }
         let saved = self.source.files.below(path).ok();
         for item in group.entries.iter_mut().filter(|item| item.state.is_pending()) {
             let record = self.source.record(item.offset)?;
             let path = self.target.path_of(&record.path);
             let name = split(&path).1;
-            if let Some(reason) = outdated_log(name, &staying) {
-                self.warn(&path, &reason);
-                item.state = Done(Kept);
+            item.state = self.unless_outdated(&path, item.state);
+            if !item.state.is_pending() {
                 continue;
             }
             let old = live.filter(|_| item.state == Planned(Replace));
