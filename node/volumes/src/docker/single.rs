@@ -157,7 +157,7 @@ impl<'a> Volume<'a> {
         let command = format!("quorumfs volume access {name} {access}");
         match parent {
             DEFAULT_DIRECTORY => command,
-            _ => format!("{command} {}", option("--directory", &format!("/{parent}"))),
+            _ => format!("{command} {}", option("--directory", format!("/{parent}"))),
         }
     }
 
