@@ -426,7 +426,7 @@ impl Judge<'_> {
         };
         let before = processes(self.site);
         self.site.note("the workers are upgraded");
-        self.site.node.run("quorumfs rm -r /volumes/.shared; quorumfs rm -r $(quorumfs ls -C /csi/attachments | grep -o '[.]shared-[^/]*' | sed s,^,/csi/attachments/,)");
+        self.site.node.run("quorumfs rm -r $(quorumfs ls -C /csi/attachments | grep -o '[.]shared-[^/]*' | sed s,^,/csi/attachments/,)");
         self.workers().for_each(|at| self.site.crash_plugin(at));
         self.settle();
         if processes(self.site) != before {

@@ -161,7 +161,7 @@ fn a_volume_is_shared_by_two_machines_and_outlives_the_plugin() {
     run(b, "call Remove data");
     assert_eq!(
         run(a, "quorumfs ls; quorumfs token list | sed -n '/volume on/p'"),
-        "csi/\ncsi/attachments/\nvolumes/\nvolumes/.shared/\nvolumes/.shared/data/\nvolumes/.single/\n"
+        "csi/\ncsi/attachments/\nvolumes/\n"
     );
 }
 
@@ -269,7 +269,7 @@ fn access_is_decided_and_changed() {
     );
 
     // Only its one user decides about an older volume, and it keeps its mount.
-    let unmark = "quorumfs rm -r /volumes/.shared /csi/attachments
+    let unmark = "quorumfs rm -r /csi/attachments
         quorumfs token revoke $(quorumfs token list | awk '/volume on a/ {print $1}')";
     run(a, unmark);
     run(a, "fails 'held by b' call Mount data one");

@@ -1,7 +1,8 @@
 //! Records whether a volume is single or shared, and decides that for one without a mark.
 //!
-//! Two empty directories mark a volume. The one for its name outlasts a restore, and the one for its inode a
-//! rename. Each mount repairs the other.
+//! An empty directory marks a volume's inode, and outlasts a rename. A single volume also has one for its name,
+//! which outlasts a restore. Each mount repairs the other. A shared volume has none, because the next directory
+//! with its name may be a database.
 //!
 //! Invariants: a single mark overrides a shared one, as it does for the workers of 0.5.0, which know only the
 //! former. A decision only adds marks, and ends no mount.
@@ -19,13 +20,16 @@ use crate::csi::drafts::Drafts;
 use crate::request::Access;
 
 impl Volume<'_> {
-    /// Returns the marks for the inode and for the name, if the directory is or will be at `path`.
-    pub fn marks(&self, path: &str, access: Access) -> [String; 2] {
+    pub fn inode_mark(&self, access: Access) -> String {
+        format!("{ATTACHMENTS}/.{access}-{}", self.id.key())
+    }
+
+    /// Returns the marks of `access`, if the directory is or will be at `path`.
+    fn marks(&self, path: &str, access: Access) -> Vec<String> {
         let (parent, name) = path.rsplit_once('/').unwrap_or_default();
-        [
-            format!("{ATTACHMENTS}/.{access}-{}", self.id.key()),
-            format!("{parent}/.{access}/{name}"),
-        ]
+        let mut marks = vec![self.inode_mark(access)];
+        marks.extend((access == Access::Single).then(|| format!("{parent}/.single/{name}")));
+        marks
     }
 
     pub fn marked(&self) -> anyhow::Result<Option<Access>> {
@@ -86,7 +90,8 @@ impl Volume<'_> {
         let users = self.users()?;
         if let [user] = &users[..] {
             if named_after(&user.name) != host_name()? {
-                return Err(self.refusal(user));
+                let refusal = self.refusal(user);
+                bail!("{refusal}. If that worker runs no container with the volume, upgrade it");
             } else if !self.is_held_here()? {
                 self.take(drafts)?;
             }

@@ -169,8 +169,7 @@ impl<'a> Volume<'a> {
     pub fn forget(&self) -> anyhow::Result<()> {
         self.attachment().detach(None)?;
         for access in [Access::Single, Access::Shared] {
-            let [of_inode, _] = self.marks(&self.path, access);
-            self.cluster.remove_tree(&of_inode)?;
+            self.cluster.remove_tree(&self.inode_mark(access))?;
         }
         Ok(())
     }
