@@ -57,8 +57,8 @@ pub struct ReplacedFiles {
 pub struct ReplacedFile {
     /// Its inode number.
     pub inode: u64,
-    /// Its path as plain text, for the error message.
-    pub name: String,
+    /// Its path.
+    pub path: String,
 }
 
 /// A deleted directory that a restore has created again.

@@ -73,7 +73,7 @@ fn require_unused(target: &Target, files: &[Found]) -> anyhow::Result<()> {
     if let Storage::Cluster(state) = &target.storage {
         let files = files.iter().map(|(path, found)| ReplacedFile {
             inode: found.ino(),
-            name: String::from_utf8_lossy(path).into_owned(),
+            path: encoded(path),
         });
         let body = ReplacedFiles {
             path: encoded(&target.to),

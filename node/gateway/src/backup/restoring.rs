@@ -2,15 +2,17 @@
 
 use axum::Json;
 use axum::http::StatusCode;
+use percent_encoding::percent_decode_str;
 use quorumfs_api::errors;
 use quorumfs_api::restores::{ReplacedFiles, RestoredDirectory};
 use quorumfs_api::transfer::PresentSettings;
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::query::FILES_ASKED_MAX;
 use quorumfs_proto::{InodeNumber, Operation};
+use quorumfs_text::printable;
 
 use super::settings::{facts_of, settings_of};
-use crate::files::access::Caller;
+use crate::files::access::{Access, Caller};
 use crate::files::conditional::unlocked;
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body};
@@ -41,26 +43,41 @@ pub(crate) async fn present_settings(caller: Caller) -> Result<Json<PresentSetti
     responses(
         (status = 204, description = "No mount writes or locks them"),
         errors::InvalidRequest,
-        (status = 409, description = "A mount uses one of them, or does not respond"),
-        (status = 423, description = "The path is locked by a WebDAV client"),
+        (status = 409, description = "A mount or a WebDAV client uses one of them, or a mount does not respond"),
         errors::NoQuorum,
     )
 )]
 pub(crate) async fn check_replaced_files(caller: Caller, body: ReceivedBody) -> Result<StatusCode, ApiError> {
-    let example = r#"{"path": "app", "files": [{"inode": 7, "name": "app/db"}]}"#;
+    let example = r#"{"path": "app", "files": [{"inode": 7, "path": "app/db"}]}"#;
     let request: ReplacedFiles = json_body(body, example)?;
     if request.files.len() > FILES_ASKED_MAX {
         return Err(ErrorCode::InvalidParameter.because(format!("specify at most {FILES_ASKED_MAX} files")));
     }
-    let condition = unlocked(decode_names(&request.path)?, PathUse::Replaces);
     let access = caller.access().await?;
-    access.apply(vec![condition]).await?;
-    let files = request
-        .files
-        .into_iter()
-        .map(|file| (InodeNumber(file.inode), file.name));
-    access.require_unused(&Vec::from_iter(files)).await?;
+    // Each test takes a commit, so the files are tested one by one only if there is a lock at all.
+    let has_locks = is_locked(&access, &request.path).await?;
+    let mut files = Vec::new();
+    for file in request.files {
+        let path = percent_decode_str(&file.path).decode_utf8_lossy().into_owned();
+        if has_locks && is_locked(&access, &file.path).await? {
+            let path = printable(&path);
+            return Err(ErrorCode::FileInUse
+                .because(format!("a WebDAV client has '/{path}' locked, so nothing was restored"))
+                .hint("close the file there, or wait up to an hour for its lock to expire, and repeat the restore"));
+        }
+        files.push((InodeNumber(file.inode), path));
+    }
+    access.require_unused(&files).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Whether a WebDAV lock forbids the replacement of the percent-encoded `path`.
+async fn is_locked(access: &Access, path: &str) -> Result<bool, ApiError> {
+    let condition = unlocked(decode_names(path)?, PathUse::Replaces);
+    match access.apply(vec![condition]).await.map_err(ApiError::from) {
+        Err(error) if error.code == ErrorCode::Locked => Ok(true),
+        applied => applied.map(|_| false),
+    }
 }
 
 /// Gives the mount tokens of a deleted directory its restored copy. Does nothing if it has no such tokens.
