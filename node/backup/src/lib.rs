@@ -49,8 +49,8 @@ pub use generations::{Destination, Generation, find, generations, newest};
 pub use omissions::{Excluded, Omissions};
 pub use pull::{OtherFilesystem, Outcome, Pull, overview, pull_into, url_of};
 pub use restore::{
-    Mode, Restore, Restored, abandon_restores, choose, is_in_use, restore_into_cluster, restore_locally,
-    unfinished_restores,
+    LocalAttempt, Mode, Restore, Restored, abandon_restores, begun_in_cluster, choose, is_in_use,
+    restore_into_cluster, restore_locally,
 };
 pub use retention::Retention;
 pub use stream::receive;

@@ -4,7 +4,8 @@
 //! 2. [`Plan`] compares each with the target, and finds the entries that only the target has. [`Settings`]
 //!    does the same for a cluster's quotas, exclusions and public buckets.
 //! 3. The plan is checked against the free space and the files in use, and a cluster takes a snapshot.
-//! 4. [`Writer`] writes the entries, the settings are applied, and then the directories get their metadata.
+//! 4. [`Writer`] writes the entries, most settings are applied, and then the directories get their metadata.
+//! 5. Once all of that is committed, the exclusions and mount tokens follow.
 //!
 //! Invariants:
 //! - Every selected entry ends in exactly one of the [`Counts`].
@@ -17,6 +18,7 @@ mod access;
 mod attempt;
 mod choice;
 mod cluster;
+mod local_attempt;
 mod plan;
 mod settings;
 mod sharing;
@@ -37,9 +39,10 @@ use quorumfs_local::tree::relative;
 use serde::Serialize;
 
 use self::attempt::Attempt;
-pub use self::attempt::{abandon_restores, unfinished_restores};
-pub use self::choice::choose;
+pub use self::attempt::abandon_restores;
+pub use self::choice::{begun_in_cluster, choose};
 use self::cluster::Cluster;
+pub use self::local_attempt::LocalAttempt;
 use self::plan::Plan;
 use self::settings::Settings;
 use self::source::Source;
@@ -131,23 +134,33 @@ pub struct Restored {
     pub is_unfinished: bool,
 }
 
-/// Copies `options.only` of `generation` to the local path `to`. The copy is durable when this returns.
-pub fn restore_locally(generation: &Generation, to: &Path, options: &Restore) -> anyhow::Result<Restored> {
+/// Copies `options.only` of `generation` to the local path of `attempt`. The copy is durable when this returns.
+pub fn restore_locally(
+    generation: &Generation,
+    attempt: &LocalAttempt,
+    options: &Restore,
+) -> anyhow::Result<Restored> {
     ensure!(
         !options.delete,
         "--delete works only in a cluster, where a snapshot keeps the deleted files; restore into an empty directory instead"
     );
     let source = Source::open(generation, options.top())?;
-    let target = Target::local(generation, &source, to)?;
+    let target = Target::local(generation, &source, &attempt.to)?;
     let mut plan = planned(&source, &target, options)?;
     require_feasible(&plan)?;
-    if options.mode == Mode::Write {
-        let mut writer = Writer::new(&mut plan);
-        writer.write_entries()?;
-        writer.finish_directories();
-        target.sync()?;
+    if options.mode != Mode::Write {
+        return Ok(plan.summary());
     }
-    Ok(plan.summary())
+    attempt.begin_writing(generation);
+    let mut writer = Writer::new(&mut plan);
+    writer.write_entries()?;
+    writer.finish_directories();
+    target.sync()?;
+    let restored = plan.summary();
+    if restored.entries.failed == 0 {
+        attempt.finish()?;
+    }
+    Ok(restored)
 }
 
 /// Copies `options.only` of `generation` into the cluster of `node`, through a mount below the private
@@ -183,14 +196,15 @@ pub fn restore_into_cluster(
     let mut writer = Writer::new(&mut plan);
     writer.write_entries()?;
     // Here no quota can reject a file any more, and the new directories are still recognizable.
-    let owed = settings.apply(writer.plan, &attempt);
-    attempt.owe(owed)?;
+    settings.apply_early(writer.plan, &attempt);
+    attempt.owe(settings.owed())?;
     writer.finish_directories();
-    let mut restored = settings.added_to(Restored {
+    settings.withhold_from_incomplete(&plan);
+    let mut restored = Restored {
         snapshot,
         ..plan.summary()
-    });
-    restored.is_unfinished = restored.entries.failed + restored.settings.failed + plan.faults > 0;
+    };
+    let has_faults = plan.faults > 0;
 
     let absolute = |path: &Vec<u8>| below(Path::new("/"), path);
     let to = absolute(&target.to);
@@ -200,7 +214,13 @@ pub fn restore_into_cluster(
     drop(target);
     cluster.commit()?;
     restored.failed += s3_restore::restore(node, &generation.path, &options.only, &to, &skipped)?.failed;
-    if !restored.is_unfinished {
+    settings.apply_late();
+    let owed = settings.owed();
+    let mut restored = settings.added_to(restored);
+    restored.is_unfinished = restored.entries.failed + restored.settings.failed > 0 || has_faults;
+    if restored.is_unfinished {
+        attempt.owe(owed)?;
+    } else {
         attempt.finish(&source)?;
     }
     Ok(restored)

@@ -664,6 +664,7 @@ impl Judge<'_> {
         if is_reported {
             self.must(&["restore", "--abandon"], None);
         }
+        let _ = fs::remove_dir_all(self.home.join("state/.local-restores"));
         is_reported
     }
 

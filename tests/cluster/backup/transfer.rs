@@ -514,6 +514,57 @@ fn unfinished_restore_keeps_its_generation() {
 }
 
 #[test]
+fn half_restored_generation_finishes_no_restore() {
+    on_mount(
+        "backup-restore-half",
+        "mkdir $m/team; echo one >$m/team/one; echo two >$m/team/two; set_up vault; quorumfs backup run vault
+        first=$(readlink vault/latest); rm -r $m/team
+        mv vault/$first/files/team/two two; fails abandon quorumfs backup restore vault --only team; mv two vault/$first/files/team
+        quorumfs backup run vault; fails 'was unfinished' quorumfs backup restore vault
+        fails 'was unfinished' quorumfs backup restore vault --only team --generation $(readlink vault/latest)
+        quorumfs backup run vault; quorumfs backup restore vault --only team; grep two $m/team/two",
+    );
+}
+
+#[test]
+fn local_restore_keeps_its_generation() {
+    on_mount(
+        "backup-restore-local-generation",
+        "echo one >$m/one; echo two >$m/two; set_up vault; quorumfs backup run vault; first=$(readlink vault/latest)
+        mv vault/$first/files/two two
+        for copy in copy late; do fails 'missing from the backup' quorumfs backup restore vault $copy; done
+        mv two vault/$first/files; rm $m/two; quorumfs backup run vault
+        quorumfs backup restore vault copy/; grep two copy/two
+        rm copy/two; quorumfs backup restore vault copy; test ! -e copy/two
+        quorumfs backup prune vault --generation $first; fails \"began with the generation $first\" quorumfs backup restore vault late
+        quorumfs backup restore vault late --generation $(readlink vault/latest); quorumfs backup restore vault late",
+    );
+}
+
+#[test]
+fn user_repeats_restore_of_read_only_directory() {
+    on_mount(
+        "backup-restore-read-only",
+        "mkdir $m/closed; echo one >$m/closed/one; chmod 555 $m/closed; set_up vault; quorumfs backup run vault
+        chown -R 1234:1234 vault; install -d -o 1234 home
+        restore() { QUORUMFS_BACKUP_STATE=home/state setpriv --reuid 1234 --regid 1234 --clear-groups quorumfs backup restore ./vault home/copy; }
+        restore; rm home/copy/closed/one; restore; grep one home/copy/closed/one; test $(stat -c %a home/copy/closed) = 555",
+    );
+}
+
+#[test]
+fn webdav_lock_protects_only_its_file() {
+    on_mount(
+        "backup-restore-webdav",
+        r#"echo old >$m/draft; echo old >$m/other; set_up vault; quorumfs backup run vault; echo new >$m/other; sync $m
+        curl -sf -X LOCK -d '<lockinfo xmlns="DAV:"><lockscope><exclusive/></lockscope><locktype><write/></locktype></lockinfo>' \
+            ${QUORUMFS_NODE%%,*}/dav/draft
+        quorumfs backup restore vault --overwrite; grep old $m/other
+        echo new >$m/draft; fails "WebDAV client has '/draft' locked" quorumfs backup restore vault --overwrite; grep new $m/draft"#,
+    );
+}
+
+#[test]
 fn no_restore_replaces_a_file_in_use() {
     on_mount(
         "backup-restore-in-use",

@@ -1,6 +1,7 @@
 //! Keeps the cluster's record of an unfinished restore, through which all attempts count as one restore.
 //!
-//! Invariant: an attempt that fails before it writes leaves the record as it has found it.
+//! Invariant: an attempt that fails before it writes leaves the record as it has found it. So does one whose
+//! generation has the path half restored.
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
@@ -19,7 +20,7 @@ use crate::omissions::{decoded, overlaps, rest_of, without_slash};
 const ROUTE: &str = "/restores";
 
 /// Returns the cluster's unfinished restores.
-pub fn unfinished_restores(node: &Node) -> anyhow::Result<Vec<UnfinishedRestore>> {
+pub(super) fn unfinished_restores(node: &Node) -> anyhow::Result<Vec<UnfinishedRestore>> {
     node.get(ROUTE)
 }
 
@@ -122,23 +123,33 @@ impl<'a> Attempt<'a> {
         for other in &self.earlier {
             let path = decoded(&other.path);
             let rest = rest_of(&path, &self.path).filter(|rest| !rest.is_empty());
-            if rest.is_some_and(|rest| source.contains(&child(&source.top, without_slash(rest)))) {
+            if rest.is_some_and(|rest| has_whole(source, &child(&source.top, without_slash(rest)))) {
                 record(self.node, &path, None)?;
             }
         }
-        record(self.node, &self.path, None)
+        let unfinished = self.found().filter(|_| source.half_restored().next().is_some());
+        let other = unfinished.filter(|found| found.generation != self.own.generation);
+        record(self.node, &self.path, other)
             .context("everything was restored, but the cluster does not know that; repeat the restore")
     }
+
+    /// Returns the record that the path had before this attempt.
+    fn found(&self) -> Option<RestoreAttempt> {
+        let mut earlier = self.earlier.iter();
+        let found = earlier.find(|other| decoded(&other.path) == self.path)?;
+        Some(found.attempt.clone())
+    }
+}
+
+/// Whether `source` has `path`, and no part of that in a half-restored state.
+fn has_whole(source: &Source, path: &[u8]) -> bool {
+    source.contains(path) && !source.half_restored().any(|half| overlaps(half, path))
 }
 
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
-        let before = self
-            .earlier
-            .iter()
-            .find(|other| decoded(&other.path) == self.path);
         if self.is_tentative
-            && let Err(error) = record(self.node, &self.path, before.map(|other| other.attempt.clone()))
+            && let Err(error) = record(self.node, &self.path, self.found())
         {
             complain!(
                 "the cluster reports this restore as unfinished until you repeat or abandon it: {error:#}"

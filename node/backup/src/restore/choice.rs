@@ -5,38 +5,43 @@
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
+use anyhow::ensure;
 use quorumfs_api::restores::UnfinishedRestore;
+use quorumfs_api_client::Node;
 use quorumfs_local::output::complain;
 use quorumfs_local::tree::split;
 
 use super::Restore;
+use super::attempt::unfinished_restores;
 use crate::description::LATEST;
 use crate::generations::{Generation, find, generations};
 use crate::local::shown;
 use crate::omissions::decoded;
 
-/// Returns the generation `name` in `dir`. Without a name, returns the one that an `unfinished` restore with
-/// these options has begun, or else the newest in which the selected part is not half restored.
+/// Returns the generation `name` in `dir`. Without a name, returns the one that an unfinished restore has
+/// `begun`, or else the newest in which the selected part is not half restored.
 pub fn choose(
     dir: &Path,
     name: Option<&str>,
     options: &Restore,
-    unfinished: &[UnfinishedRestore],
+    begun: Option<String>,
 ) -> anyhow::Result<Generation> {
     if name.is_some_and(|name| name != LATEST) {
         return find(dir, name);
     }
     let all = generations(dir)?;
-    let is_begun = |one: &&Generation| {
-        unfinished
-            .iter()
-            .any(|earlier| is_repetition(earlier, one, options))
-    };
-    if let Some(Generation { name, .. }) = all.iter().rfind(is_begun) {
+    // If `dir` is a single backup, the user has chosen it.
+    if let Some(name) = begun.filter(|_| !all.is_empty()) {
+        ensure!(
+            all.iter().any(|one| one.name == name),
+            "an earlier attempt began with the generation {name}, which {} does not have; choose another with \
+             --generation, from those that `quorumfs backup list` shows",
+            dir.display()
+        );
         complain!(
             "continuing the unfinished restore from the generation {name}; --generation chooses another"
         );
-        return find(dir, Some(name));
+        return find(dir, Some(&name));
     }
     match all
         .iter()
@@ -54,6 +59,18 @@ pub fn choose(
     }
 }
 
+/// Returns the name of the generation with which the cluster of `node` has begun this restore from `dir`.
+pub fn begun_in_cluster(node: &Node, dir: &Path, options: &Restore) -> anyhow::Result<Option<String>> {
+    let all = generations(dir)?;
+    let mut unfinished = unfinished_restores(node)?.into_iter();
+    let found = unfinished.find(|earlier| {
+        let own = all.iter().find(|one| one.name == earlier.attempt.generation);
+        own.or(all.last())
+            .is_some_and(|generation| is_repetition(earlier, generation, options))
+    });
+    Ok(found.map(|earlier| earlier.attempt.generation))
+}
+
 fn is_repetition(earlier: &UnfinishedRestore, generation: &Generation, options: &Restore) -> bool {
     let Ok(to) = options.place_in_cluster(generation) else {
         return false;
@@ -62,7 +79,5 @@ fn is_repetition(earlier: &UnfinishedRestore, generation: &Generation, options: 
     let path = decoded(&earlier.path);
     // A file goes into its target if that is a directory.
     let is_same_place = path == to || split(&path) == (to, split(options.top()).1);
-    is_same_place
-        && earlier.attempt.generation == generation.name
-        && decoded(&earlier.attempt.only) == options.top()
+    is_same_place && decoded(&earlier.attempt.only) == options.top()
 }

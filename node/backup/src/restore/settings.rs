@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
 
-use anyhow::ensure;
+use anyhow::anyhow;
 use quorumfs_api::access::TokenView;
 use quorumfs_api::restores::RestoredDirectory;
 use quorumfs_api::transfer::SavedSettings;
 use quorumfs_api_client::{Node, encoded, error_code};
-use quorumfs_local::output::{printable, say};
+use quorumfs_local::output::{complain, printable, say};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -41,6 +41,14 @@ enum Kind {
     Snapshots,
 }
 
+impl Kind {
+    /// Whether the setting must wait until its directory is complete and committed. A repetition would skip
+    /// an excluded directory, and a client with a token would start to work in half a tree.
+    fn is_late(self) -> bool {
+        matches!(self, Kind::Exclusion | Kind::MountTokens)
+    }
+}
+
 /// A kind of setting, and the path of its directory.
 type Key = (Kind, Vec<u8>);
 
@@ -48,6 +56,10 @@ pub(super) struct Settings<'a> {
     node: &'a Node,
     /// The settings to apply, each with the body of its request.
     pending: Vec<(Key, Value)>,
+    /// The settings that wait for the commit, each also with the inode number of its directory.
+    late: Vec<(Key, Value, u64)>,
+    /// The inode numbers of the directories whose settings have failed.
+    failed: BTreeSet<u64>,
     counts: Counts,
     kept: Vec<String>,
     /// Whether deleted directories return to their places, so that users expect their mounts to work again.
@@ -65,6 +77,8 @@ impl<'a> Settings<'a> {
         let mut settings = Settings {
             node: cluster.node,
             pending: Vec::new(),
+            late: Vec::new(),
+            failed: BTreeSet::new(),
             counts: Counts::default(),
             kept: Vec::new(),
             recreates_directories: plan.target.is_in_place(plan.source)
@@ -126,10 +140,8 @@ impl<'a> Settings<'a> {
         ));
     }
 
-    /// Applies the pending settings, and names the failures. Returns the inode numbers of the directories to
-    /// which a repetition still owes a setting.
-    pub(super) fn apply(&mut self, plan: &Plan, attempt: &Attempt) -> Vec<u64> {
-        let mut owed = BTreeSet::new();
+    /// Applies the pending settings except the late ones, and names the failures.
+    pub(super) fn apply_early(&mut self, plan: &Plan, attempt: &Attempt) {
         for (key, value) in std::mem::take(&mut self.pending) {
             let (kind, path) = &key;
             // The directory may have failed, or somebody else may have created it since the plan.
@@ -137,21 +149,29 @@ impl<'a> Settings<'a> {
             let found = found.filter(|(_, found)| {
                 path.is_empty() || access::was_created(found) || is_owed(attempt, *kind, found.ino())
             });
-            let Some((_, found)) = found else {
-                self.keep(&key, Some(&value), None);
-                continue;
-            };
-            match self.send(plan, &key, &value, found.ino()) {
-                Ok(()) => self.counts.restored += 1,
-                Err(error) if matches!(error_code(&error), Some("public_access_blocked" | "name_in_use")) => {
-                    self.keep(&key, Some(&value), None)
-                }
-                Err(error) => {
-                    plan.fail(path, &error.context(format!("cannot restore the {kind}")));
-                    self.counts.failed += 1;
-                    owed.insert(found.ino());
-                }
+            match found {
+                None => self.keep(&key, Some(&value), None),
+                Some((_, found)) if kind.is_late() => self.late.push((key, value, found.ino())),
+                Some((_, found)) => self.apply(&key, &value, found.ino()),
             }
+        }
+    }
+
+    /// Fails the late settings of the directories in which an entry has failed.
+    pub(super) fn withhold_from_incomplete(&mut self, plan: &Plan) {
+        let incomplete = self
+            .late
+            .extract_if(.., |((_, path), ..)| has_failure_below(plan, path));
+        for (key, _, inode) in Vec::from_iter(incomplete) {
+            let reason = anyhow!("some of the directory's files have failed; repeat the restore");
+            self.fail(&key, inode, &reason);
+        }
+    }
+
+    /// Applies the remaining settings, and names the failures.
+    pub(super) fn apply_late(&mut self) {
+        for (key, value, inode) in std::mem::take(&mut self.late) {
+            self.apply(&key, &value, inode);
         }
         if self.recreates_directories {
             for token in tokens_without_directory(self.node).into_iter().flatten() {
@@ -161,15 +181,40 @@ impl<'a> Settings<'a> {
                 ));
             }
         }
+    }
+
+    /// Returns the inode numbers of the directories to which a repetition would still owe a setting.
+    pub(super) fn owed(&self) -> Vec<u64> {
+        let mut owed = self.failed.clone();
+        owed.extend(self.late.iter().map(|(.., inode)| *inode));
         Vec::from_iter(owed)
     }
 
-    fn send(&self, plan: &Plan, (kind, path): &Key, value: &Value, inode: u64) -> anyhow::Result<()> {
-        // A repetition would skip an excluded directory, and a client would start to work in half a tree.
-        ensure!(
-            !matches!(kind, Kind::Exclusion | Kind::MountTokens) || !has_failure_below(plan, path),
-            "some of the directory's files have failed; repeat the restore"
-        );
+    fn apply(&mut self, key: &Key, value: &Value, inode: u64) {
+        match self.send(key, value, inode) {
+            Ok(()) => {
+                self.counts.restored += 1;
+                if let (Kind::Public, path) = key {
+                    complain!(
+                        "{} is public, as in the backup; `quorumfs public remove` makes it private",
+                        shown(path)
+                    );
+                }
+            }
+            Err(error) if matches!(error_code(&error), Some("public_access_blocked" | "name_in_use")) => {
+                self.keep(key, Some(value), None)
+            }
+            Err(error) => self.fail(key, inode, &error),
+        }
+    }
+
+    fn fail(&mut self, (kind, path): &Key, inode: u64, error: &anyhow::Error) {
+        complain!("{}: cannot restore the {kind}: {error:#}", shown(path));
+        self.counts.failed += 1;
+        self.failed.insert(inode);
+    }
+
+    fn send(&self, (kind, path): &Key, value: &Value, inode: u64) -> anyhow::Result<()> {
         let url = |route: &str| format!("/{route}/{}", encoded(path));
         let sent = match kind {
             Kind::Quota => self.node.put(&url("quota"), value),

@@ -156,7 +156,7 @@ impl Plan<'_> {
         let is_same = self.target.abilities.is_at(&wanted, &entry)?;
         if self.options.mode == Mode::Write
             && !self.target.abilities.owners
-            && let Some(permissions) = open_up(entry.path(), &found)?
+            && let Some(permissions) = open_up(&place, &found)?
         {
             self.opened_up.insert(path.clone(), permissions);
         }

@@ -1,4 +1,4 @@
-//! `quorumfs backup prune`: deletes generations on request. It needs neither the cluster nor free space.
+//! `quorumfs backup prune`: deletes generations on request. It works without the cluster, and without free space.
 
 use std::process::ExitCode;
 
@@ -36,6 +36,9 @@ pub fn run(store: &Store, wanted: &PruneArgs, json: bool) -> anyhow::Result<Exit
         let corruption = Corruption::of(store, &job);
         let was_corrupt = !corruption.generations()?.is_empty();
         let needed = contact::connect(&mut job).map(|(_, contact)| contact.needed_generations);
+        let needed = needed.inspect_err(|error| {
+            complain!("cannot ask the cluster whether an unfinished restore needs a generation: {error:#}");
+        });
         let pruned = destination.remove(&names, &needed.unwrap_or_default())?;
         corruption.forget(&pruned)?;
         if was_corrupt && let Err(error) = corruption.announce(&mut job) {

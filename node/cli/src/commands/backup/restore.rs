@@ -9,7 +9,7 @@ use bytesize::ByteSize;
 use quorumfs_api_client::{Connection, Node};
 use quorumfs_backup::job::local::Store;
 use quorumfs_backup::job::marker::locate;
-use quorumfs_backup::{Generation, Mode, Restore, Restored, choose, unfinished_restores};
+use quorumfs_backup::{Generation, LocalAttempt, Mode, Restore, Restored, begun_in_cluster, choose};
 use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::output::{complain, operands, print_json, printable_path, say};
 use quorumfs_local::tree::relative;
@@ -51,15 +51,16 @@ pub fn run(
     let name = wanted.generation.as_deref();
     let generation;
     let restored = if let Some(target) = &wanted.target {
-        generation = choose(&dir, name, &options, &[])?;
-        quorumfs_backup::restore_locally(&generation, target, &options)?
+        let attempt = LocalAttempt::new(&store.directory, &dir, target, &options)?;
+        generation = choose(&dir, name, &options, attempt.begun())?;
+        quorumfs_backup::restore_locally(&generation, &attempt, &options)?
     } else {
         ensure!(
             nix::unistd::geteuid().is_root(),
             "only root can restore into a cluster; repeat the command with sudo, or add a local directory as the target"
         );
         let node = Node::of(connection)?;
-        generation = choose(&dir, name, &options, &unfinished_restores(&node)?)?;
+        generation = choose(&dir, name, &options, begun_in_cluster(&node, &dir, &options)?)?;
         quorumfs_backup::restore_into_cluster(&generation, &node, &store.directory, &options)?
     };
     if json {

@@ -191,7 +191,10 @@ impl Run<'_> {
             .map(|first| format!("skipped {}, such as {first}", files(outcome.skipped)));
         self.finish(true, skipped)?;
         // A restore may have begun during this run.
-        pruned.extend(prune(&contact::connect(&mut self.job)?.1)?);
+        match contact::connect(&mut self.job) {
+            Ok((_, contact)) => pruned.extend(prune(&contact)?),
+            Err(error) => complain!("the backup is complete, but the next run has to prune: {error:#}"),
+        }
         if json {
             print_json(json!({"generation": generation, "outcome": outcome, "pruned": pruned}));
         } else {
