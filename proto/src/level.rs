@@ -146,7 +146,10 @@ pub const ACTORS: u32 = 37;
 /// Restores from backups are recorded (`LogBody::SetRestore` and the row `restores` of `meta`), and no restore
 /// replaces a file that a mount uses (`Query::FileUser`).
 pub const RESTORES: u32 = 38;
+/// A recount visits only the subtree whose boundary has changed (the `uncounted` rows of `meta`). Listings
+/// look up many names at once (`Query::LookupAll`).
+pub const SUBTREES: u32 = 39;
 /// The level of the previous release. A cluster serves nothing below it, and refuses the nodes that lack it.
 pub const OLDEST: u32 = SHARES;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = RESTORES;
+pub const NEWEST: u32 = SUBTREES;

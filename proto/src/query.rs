@@ -135,7 +135,13 @@ pub enum Query {
     /// Has the leader ask the mounts whether they write or lock one of up to [`FILES_ASKED_MAX`] files:
     /// [`Reply::FileUser`]. From [`crate::level::RESTORES`] on.
     FileUser(Vec<InodeNumber>),
+    /// Requests the entries of a directory that have one of up to [`NAMES_ASKED_MAX`] names, with their
+    /// attributes: [`Reply::Entries`]. From [`crate::level::SUBTREES`] on.
+    LookupAll(InodeNumber, Vec<Name>),
 }
+
+/// Maximum number of names in a [`Query::LookupAll`].
+pub const NAMES_ASKED_MAX: usize = 512;
 
 /// Maximum number of files in a [`Query::FileUser`].
 pub const FILES_ASKED_MAX: usize = 2048;
@@ -332,6 +338,7 @@ impl Query {
     pub fn subject(&self) -> Option<InodeNumber> {
         match self {
             Query::Lookup { parent: inode, .. }
+            | Query::LookupAll(inode, _)
             | Query::Attributes { inode }
             | Query::ReadDirectory { inode, .. }
             | Query::ReadLink { inode }
@@ -444,6 +451,11 @@ impl Query {
                 detail,
             }
         )
+    }
+
+    /// Requests the entries of `directory` that have one of these `names`.
+    pub fn lookup_all(directory: InodeNumber, names: Vec<Name>) -> TypedQuery<DirectoryPage> {
+        typed!(Entries, Query::LookupAll(directory, names))
     }
 
     /// Requests S3 keys in order: those that `reader` may see, or else all.

@@ -164,6 +164,7 @@ impl Scope {
             | Query::Object { .. }
             | Query::ListKeysFor(..)
             | Query::FileUser(_)
+            | Query::LookupAll(..)
             | Query::ListKeys(_) => Err(FsError::NotPermitted),
         }
     }

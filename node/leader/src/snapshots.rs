@@ -169,6 +169,7 @@ impl SnapshotKeeper {
     pub fn note_read(&self, query: &Query) {
         let inode = match query {
             Query::ReadDirectory { inode, .. } | Query::Extents { inode, .. } => *inode,
+            Query::LookupAll(directory, _) => *directory,
             Query::Object { from, detail, .. } if detail.extents => *from,
             Query::ListKeys(keys) | Query::ListKeysFor(keys, _) => keys.from,
             _ => return,

@@ -13,7 +13,7 @@ use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, EXTENTS_REPLY_MAX};
 use quorumfs_proto::lock::FileLocks;
 use quorumfs_proto::path_lock::LockedPath;
 use quorumfs_proto::permissions::depends_on_acl;
-use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail, ExtentsPage};
+use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail, ExtentsPage, NAMES_ASKED_MAX};
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{Acl, AclKind};
 use quorumfs_proto::{
@@ -49,6 +49,7 @@ impl View {
     pub fn answer(&self, query: &Query) -> Result<Reply, Failure> {
         match query {
             Query::Lookup { parent, name } => self.lookup(*parent, name).map(Reply::Attributes),
+            Query::LookupAll(parent, names) => self.lookup_all(*parent, names).map(Reply::Entries),
             Query::Attributes { inode } | Query::Identify { inode } => {
                 self.attributes(*inode).map(Reply::Attributes)
             }
@@ -119,6 +120,27 @@ impl View {
             return Err(FsError::NotFound.into());
         }
         self.attributes(entry.inode.in_snapshot(snapshot.id))
+    }
+
+    fn lookup_all(&self, parent: InodeNumber, names: &[Name]) -> Result<DirectoryPage, Failure> {
+        if names.len() > NAMES_ASKED_MAX {
+            return Err(FsError::InvalidArgument.into());
+        }
+        let mut entries = Vec::new();
+        for name in names {
+            match Failure::split(self.lookup(parent, name))? {
+                Ok(found) => entries.push(DirectoryEntry {
+                    name: name.clone(),
+                    inode: found.inode,
+                    kind: found.kind,
+                    cookie: name.cookie(),
+                    attributes: Some(found),
+                }),
+                Err(FsError::NotFound) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(DirectoryPage { entries, end: true })
     }
 
     /// Returns the attributes of the inode at this path, starting at `from`; symbolic links are not followed.

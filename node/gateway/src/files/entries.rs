@@ -4,14 +4,16 @@
 //! returned.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
-use quorumfs_proto::InodeNumber;
 use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage};
+use quorumfs_proto::{Attributes, InodeNumber, Name};
 
 use super::access::Access;
-use super::budget::{Purpose, TRANSFER_BYTES};
-use super::error::CallError;
+use super::budget::{Purpose, Reservation, TRANSFER_BYTES};
+use super::error::{ApiError, CallError};
+use super::sorted_keys::{SortedKeys, sorted_keys};
 
 /// The memory of a full page while it is received and decoded.
 pub(crate) const PAGE_BYTES: usize = 4 * DIRECTORY_REPLY_BYTES_MAX as usize;
@@ -25,11 +27,23 @@ const STREAMED_REPLY_BYTES: u32 = 128 << 10;
 pub(crate) trait Directories {
     /// Returns entries with their attributes, after the cookie `after`.
     async fn list_directory(&self, inode: InodeNumber, after: u64) -> Result<DirectoryPage, CallError>;
+    /// Returns the keys of a large directory, if there is memory for them.
+    async fn sorted_keys(&self, directory: &Attributes) -> Result<Option<Arc<SortedKeys>>, ApiError>;
+    /// Returns those of `names` that exist, with their attributes.
+    async fn lookup_all(&self, inode: InodeNumber, names: Vec<Name>) -> Result<DirectoryPage, CallError>;
 }
 
 impl Directories for Access {
     async fn list_directory(&self, inode: InodeNumber, after: u64) -> Result<DirectoryPage, CallError> {
         self.page(inode, after, None).await
+    }
+
+    async fn sorted_keys(&self, directory: &Attributes) -> Result<Option<Arc<SortedKeys>>, ApiError> {
+        sorted_keys(self, directory).await
+    }
+
+    async fn lookup_all(&self, inode: InodeNumber, names: Vec<Name>) -> Result<DirectoryPage, CallError> {
+        Access::lookup_all(self, inode, names).await
     }
 }
 
@@ -37,15 +51,29 @@ impl Directories for Access {
 /// pages are small, and only a few are read at a time.
 pub(crate) struct StreamedPages<'a>(pub(crate) &'a Access);
 
+impl StreamedPages<'_> {
+    async fn reserve_page(&self) -> Reservation {
+        let caller = &self.0.caller;
+        let memory = &caller.service.memory;
+        memory
+            .reserve(Purpose::PageRead, STREAMED_PAGE_BYTES, &caller.progress)
+            .await
+    }
+}
+
 impl Directories for StreamedPages<'_> {
     async fn list_directory(&self, inode: InodeNumber, after: u64) -> Result<DirectoryPage, CallError> {
-        let caller = &self.0.caller;
-        let _memory = caller
-            .service
-            .memory
-            .reserve(Purpose::PageRead, STREAMED_PAGE_BYTES, &caller.progress)
-            .await;
+        let _memory = self.reserve_page().await;
         self.0.page(inode, after, Some(STREAMED_REPLY_BYTES)).await
+    }
+
+    async fn sorted_keys(&self, directory: &Attributes) -> Result<Option<Arc<SortedKeys>>, ApiError> {
+        sorted_keys(self.0, directory).await
+    }
+
+    async fn lookup_all(&self, inode: InodeNumber, names: Vec<Name>) -> Result<DirectoryPage, CallError> {
+        let _memory = self.reserve_page().await;
+        self.0.lookup_all(inode, names).await
     }
 }
 

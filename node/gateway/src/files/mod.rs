@@ -25,6 +25,7 @@ pub(crate) mod pairs;
 pub mod path;
 pub(crate) mod range;
 mod rights;
+mod sorted_keys;
 pub(crate) mod store;
 pub(crate) mod tar_head;
 pub mod times;
@@ -53,6 +54,7 @@ use budget::MemoryBudget;
 use copying::RunningCopies;
 use error::ApiError;
 use idempotency::IdempotencyCache;
+use sorted_keys::KeyCache;
 use store::Stored;
 use upload_turns::UploadTurns;
 
@@ -154,6 +156,7 @@ impl Gateway {
             upload_turns: UploadTurns::new(DIRTY_BYTES_MAX as usize),
             copies: RunningCopies::default(),
             guards: GuardCache::default(),
+            sorted_keys: Arc::default(),
         }))
     }
 }
@@ -167,6 +170,7 @@ pub(crate) struct Service {
     upload_turns: Arc<UploadTurns>,
     pub(crate) copies: RunningCopies,
     guards: GuardCache,
+    sorted_keys: Arc<KeyCache>,
 }
 
 /// Returns the path components that follow the first segment of a URL.

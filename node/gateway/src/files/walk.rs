@@ -1,9 +1,9 @@
 //! Walks a tree in the byte order of its paths, starting after any path, with bounded memory.
 //!
-//! The cluster lists a directory in the order of its cookies, not of its names. So a directory is read
-//! completely, and the smallest entries after the last returned one are kept, up to a bound; when they are
-//! used up and there are more, the directory is read again. A directory of 100,000 entries is read a few
-//! times for a page of 10,000.
+//! The cluster lists a directory in the order of its cookies, not of its names. A large directory has
+//! [`SortedKeys`], of which the next ones are looked up. Any other is read completely, and the smallest
+//! entries after the last returned one are kept, up to a bound; when they are used up and there are more, the
+//! directory is read again.
 //!
 //! Complete paths are compared bytewise: `a.txt` precedes `a/x`, because `.` is less than `/`. So a directory
 //! has two positions among its siblings: its entry at `name`, and its contents at `name/`.
@@ -15,15 +15,18 @@
 //! every pending directory.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Instant;
 
-use quorumfs_proto::{Attributes, FileKind, InodeNumber};
+use quorumfs_proto::query::NAMES_ASKED_MAX;
+use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
 use super::access::if_exists;
 use super::budget::{ENTRY_BYTES, Reservation};
 use super::entries::{Directories, Entries};
 use super::error::{ApiError, CallError, ErrorCode};
 use super::path::child_path;
+use super::sorted_keys::SortedKeys;
 
 /// The maximum number of buffered entries per directory (about 5 MiB).
 const LEVEL_ITEMS_MAX: usize = 16 << 10;
@@ -33,7 +36,7 @@ const LEVEL_ITEMS_MAX: usize = 16 << 10;
 const ITEMS_MAX: usize = 4 * LEVEL_ITEMS_MAX;
 
 /// The number of entries that a walk needs to make reasonable progress (about 160 KiB).
-pub(crate) const OWN_ITEMS_MIN: usize = 512;
+pub(crate) const OWN_ITEMS_MIN: usize = NAMES_ASKED_MAX;
 
 /// Whether a walk includes subdirectories.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -101,7 +104,8 @@ impl Allowance {
 }
 
 struct Level {
-    inode: InodeNumber,
+    directory: Attributes,
+    sorted: Option<Arc<SortedKeys>>,
     /// The path with a trailing `/`; empty for the root.
     path: Vec<u8>,
     /// Only names with this prefix are listed.
@@ -132,14 +136,14 @@ impl Bound {
 }
 
 impl<'a, D: Directories> Walk<'a, D> {
-    /// Starts a walk of the directory `inode` at `path` (with a trailing `/`, or empty). Of that directory's
+    /// Starts a walk of the `directory` at `path` (with a trailing `/`, or empty). Of that directory's
     /// own entries, only names that begin with `partial` are included. Only paths that sort after `after` are
     /// listed; an empty `after` excludes nothing. Once `deadline` has passed, the walk pauses before it
     /// enters the next subdirectory.
     pub(crate) fn new(
         directories: &'a D,
         wanted: Wanted<'a>,
-        (inode, path): (InodeNumber, Vec<u8>),
+        (directory, path): (Attributes, Vec<u8>),
         partial: Vec<u8>,
         after: Vec<u8>,
         depth: Depth,
@@ -161,7 +165,7 @@ impl<'a, D: Directories> Walk<'a, D> {
             },
         };
         if !nothing_left {
-            walk.enter(inode, path, partial);
+            walk.enter(directory, path, partial);
         }
         walk
     }
@@ -176,7 +180,7 @@ impl<'a, D: Directories> Walk<'a, D> {
         self
     }
 
-    fn enter(&mut self, inode: InodeNumber, path: Vec<u8>, partial: Vec<u8>) {
+    fn enter(&mut self, directory: Attributes, path: Vec<u8>, partial: Vec<u8>) {
         let from = Bound::After(
             self.after
                 .strip_prefix(path.as_slice())
@@ -184,7 +188,8 @@ impl<'a, D: Directories> Walk<'a, D> {
                 .to_vec(),
         );
         self.levels.push(Level {
-            inode,
+            directory,
+            sorted: None,
             path,
             partial,
             from,
@@ -227,7 +232,7 @@ impl<'a, D: Directories> Walk<'a, D> {
             if progress && Instant::now() >= self.deadline {
                 return Ok(Step::Paused { at: path });
             }
-            self.enter(attributes.inode, path, Vec::new());
+            self.enter(attributes, path, Vec::new());
         }
     }
 
@@ -253,6 +258,12 @@ impl Level {
         depth: Depth,
         allowance: &Allowance,
     ) -> Result<(), ApiError> {
+        if self.sorted.is_none() {
+            self.sorted = directories.sorted_keys(&self.directory).await?;
+        }
+        if let Some(sorted) = self.sorted.clone() {
+            return self.look_up(directories, &sorted, wanted, depth).await;
+        }
         self.complete = true;
         let mut keep = |key: Vec<u8>, attributes: &Attributes| {
             if !self.from.includes(&key) {
@@ -274,7 +285,7 @@ impl Level {
             }
             self.pending.insert(key, attributes.clone());
         };
-        let mut entries = Entries::of(self.inode);
+        let mut entries = Entries::of(self.directory.inode);
         while let Some(entry) = if_exists(entries.next(directories).await)?.flatten() {
             let Some(attributes) = &entry.attributes else {
                 return Err(ApiError::internal("a directory listing has no attributes"));
@@ -289,6 +300,50 @@ impl Level {
             if entry.kind == FileKind::Directory && depth == Depth::Tree {
                 keep([name, b"/"].concat(), attributes);
             }
+        }
+        Ok(())
+    }
+
+    /// Looks up the next of the `sorted` keys.
+    async fn look_up(
+        &mut self,
+        directories: &impl Directories,
+        sorted: &SortedKeys,
+        wanted: Wanted<'_>,
+        depth: Depth,
+    ) -> Result<(), ApiError> {
+        let is_wanted = |key: &[u8], kind| match key.ends_with(b"/") {
+            true => kind == FileKind::Directory && depth == Depth::Tree,
+            false => wanted(&[&self.path, key].concat(), kind),
+        };
+        let name_of = |key: &[u8]| Name::new(key.strip_suffix(b"/").unwrap_or(key).to_vec()).ok();
+        let is_passed = |key: &[u8]| !self.from.includes(key) || *key < *self.partial;
+        let rest = &sorted.keys[sorted.keys.partition_point(|(key, _)| is_passed(key))..];
+        let rest = &rest[..rest.partition_point(|(key, _)| key.starts_with(&self.partial))];
+        let (mut asked, mut examined) = (Vec::new(), 0);
+        // The limit keeps a search with few matches from blocking its thread.
+        while let Some((key, kind)) = rest.get(examined)
+            && asked.len() < NAMES_ASKED_MAX
+            && examined < LEVEL_ITEMS_MAX
+        {
+            examined += 1;
+            if is_wanted(key, *kind) {
+                asked.extend(name_of(key).map(|name| (key, name)));
+            }
+        }
+        let names = Vec::from_iter(asked.iter().map(|(_, name)| name.clone()));
+        let page = if_exists(directories.lookup_all(self.directory.inode, names).await)?;
+        self.complete = page.is_none() || examined == rest.len();
+        let entries = page.unwrap_or_default().entries.into_iter();
+        let found = BTreeMap::from_iter(entries.filter_map(|entry| Some((entry.name, entry.attributes?))));
+        for (key, name) in asked {
+            // The name may belong to another kind of file by now.
+            if let Some(attributes) = found.get(&name).filter(|found| is_wanted(key, found.kind)) {
+                self.pending.insert(key.to_vec(), attributes.clone());
+            }
+        }
+        if let Some((last, _)) = rest[..examined].last().filter(|_| self.pending.is_empty()) {
+            self.from = Bound::Past(last.to_vec());
         }
         Ok(())
     }
@@ -345,9 +400,13 @@ mod tests {
     use crate::files::budget::{MemoryBudget, Purpose};
     use crate::files::error::CallError;
 
-    /// An in-memory tree that returns a few entries per page, not in name order.
+    /// An in-memory tree that returns a few entries per page, not in name order. If the flag is set, all
+    /// directories have sorted keys.
     #[derive(Default)]
-    struct Tree(BTreeMap<InodeNumber, BTreeMap<Vec<u8>, (InodeNumber, FileKind)>>);
+    struct Tree(
+        BTreeMap<InodeNumber, BTreeMap<Vec<u8>, (InodeNumber, FileKind)>>,
+        bool,
+    );
 
     impl Tree {
         fn of(paths: &BTreeSet<Vec<u8>>) -> Tree {
@@ -419,6 +478,40 @@ mod tests {
             answer.truncate(1000);
             Ok(DirectoryPage { entries: answer, end })
         }
+
+        async fn sorted_keys(&self, directory: &Attributes) -> Result<Option<Arc<SortedKeys>>, ApiError> {
+            if !self.1 {
+                return Ok(None);
+            }
+            // The first two stand for entries that were removed after the keys were read.
+            let mut keys = BTreeMap::from([b".-.-", b"a-a-"].map(|key| (key.to_vec(), FileKind::File)));
+            for (name, (_, kind)) in &self.0[&directory.inode] {
+                keys.insert(name.clone(), *kind);
+                if *kind == FileKind::Directory {
+                    keys.insert([name, &b"/"[..]].concat(), *kind);
+                }
+            }
+            Ok(Some(Arc::new(SortedKeys {
+                keys: Vec::from_iter(keys.into_iter().map(|(key, kind)| (key.into(), kind))),
+                version: 1,
+                _memory: MemoryBudget::default().empty(Purpose::WalkEntries, None),
+            })))
+        }
+
+        async fn lookup_all(&self, inode: InodeNumber, names: Vec<Name>) -> Result<DirectoryPage, CallError> {
+            assert!(names.len() <= NAMES_ASKED_MAX);
+            let entries = Vec::from_iter(names.into_iter().filter_map(|name| {
+                let (inode, kind) = *self.0[&inode].get(name.as_bytes())?;
+                Some(DirectoryEntry {
+                    name,
+                    inode,
+                    kind,
+                    cookie: 0,
+                    attributes: Some(attributes(inode, kind)),
+                })
+            }));
+            Ok(DirectoryPage { entries, end: true })
+        }
     }
 
     fn attributes(inode: InodeNumber, kind: FileKind) -> Attributes {
@@ -454,7 +547,7 @@ mod tests {
         let mut after = Vec::new();
         for _page in 0..10_000 {
             let deadline = if pause { Instant::now() } else { soon() };
-            let root = (InodeNumber::ROOT, Vec::new());
+            let root = (attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
             let mut walk = Walk::new(
                 tree,
                 &|_, _| true,
@@ -490,12 +583,13 @@ mod tests {
     #[test]
     fn a_walk_is_complete_on_any_budget() {
         let paths = (0..1500).map(|number| format!("{}/{number}", number % 2).into_bytes());
-        let tree = Tree::of(&paths.collect());
+        let mut tree = Tree::of(&paths.collect());
         let mut expected = BTreeSet::new();
         tree.all(InodeNumber::ROOT, b"", Depth::Tree, &mut expected);
-        for shared in [0, 100, 2000] {
+        for (shared, is_sorted) in [(0, false), (100, false), (2000, false), (0, true)] {
+            tree.1 = is_sorted;
             let budget = MemoryBudget::default();
-            let root = (InodeNumber::ROOT, Vec::new());
+            let root = (attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
             let walk = Walk::new(
                 &tree,
                 &|_, _| true,
@@ -535,8 +629,9 @@ mod tests {
             limit in 1usize..8,
             pause in any::<bool>(),
             tree_wide in any::<bool>(),
+            is_sorted in any::<bool>(),
         ) {
-            let tree = Tree::of(&paths);
+            let tree = Tree(Tree::of(&paths).0, is_sorted);
             let depth = if tree_wide { Depth::Tree } else { Depth::Level };
             let mut expected = BTreeSet::new();
             tree.all(InodeNumber::ROOT, b"", depth, &mut expected);
@@ -545,15 +640,20 @@ mod tests {
         }
 
         #[test]
-        fn a_walk_begins_after_any_path(paths in tree_paths(), after in tree_paths(), slash in any::<bool>()) {
-            let tree = Tree::of(&paths);
+        fn a_walk_begins_after_any_path(
+            paths in tree_paths(),
+            after in tree_paths(),
+            slash in any::<bool>(),
+            is_sorted in any::<bool>(),
+        ) {
+            let tree = Tree(Tree::of(&paths).0, is_sorted);
             let mut expected = BTreeSet::new();
             tree.all(InodeNumber::ROOT, b"", Depth::Tree, &mut expected);
             for mut after in after {
                 if slash {
                     after.push(b'/');
                 }
-                let root = (InodeNumber::ROOT, Vec::new());
+                let root = (attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
                 let mut walk = Walk::new(&tree, &|_, _| true, root, Vec::new(), after.clone(), Depth::Tree, soon());
                 let mut listed = Vec::new();
                 while let Step::Entry(entry) = run(walk.next()).unwrap() {
@@ -565,8 +665,12 @@ mod tests {
         }
 
         #[test]
-        fn a_partial_name_narrows_only_the_first_level(paths in tree_paths(), limit in 1usize..5) {
-            let tree = Tree::of(&paths);
+        fn a_partial_name_narrows_only_the_first_level(
+            paths in tree_paths(),
+            limit in 1usize..5,
+            is_sorted in any::<bool>(),
+        ) {
+            let tree = Tree(Tree::of(&paths).0, is_sorted);
             let mut expected = BTreeSet::new();
             tree.all(InodeNumber::ROOT, b"", Depth::Tree, &mut expected);
             expected.retain(|path| path.starts_with(b"a"));
@@ -594,7 +698,7 @@ mod tests {
         let tree = Tree::of(&paths);
         run(async {
             let wanted = |path: &[u8], _| path.ends_with(b"777");
-            let root = (InodeNumber::ROOT, Vec::new());
+            let root = (attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
             let mut walk = Walk::new(&tree, &wanted, root, Vec::new(), Vec::new(), Depth::Tree, soon());
             let mut found = Vec::new();
             while let Step::Entry(entry) = walk.next().await.unwrap() {
@@ -605,6 +709,19 @@ mod tests {
             let expected = paths.iter().filter(|path| path.ends_with(b"777"));
             assert!(found.iter().eq(expected), "{} found", found.len());
         });
+    }
+
+    #[test]
+    fn a_search_continues_after_sorted_keys_without_a_match() {
+        let count = 2 * LEVEL_ITEMS_MAX + 17;
+        let paths = (0..count).map(|n| format!("{n:06}").into_bytes());
+        let tree = Tree(Tree::of(&paths.collect()).0, true);
+        let last = format!("{:06}", count - 1).into_bytes();
+        let wanted = |path: &[u8], _| path == last;
+        let root = (attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
+        let mut walk = Walk::new(&tree, &wanted, root, Vec::new(), Vec::new(), Depth::Tree, soon());
+        assert!(matches!(run(walk.next()), Ok(Step::Entry(entry)) if entry.path == last));
+        assert!(matches!(run(walk.next()), Ok(Step::End)));
     }
 
     #[test]
@@ -621,7 +738,7 @@ mod tests {
         }
         let tree = Tree::of(&paths);
         run(async {
-            let root = (InodeNumber::ROOT, Vec::new());
+            let root = (attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
             let mut walk = Walk::new(
                 &tree,
                 &|_, _| true,

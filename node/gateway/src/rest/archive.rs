@@ -229,7 +229,7 @@ pub(crate) async fn archive_of(
         let mut closed = 0;
         for top in tops {
             let is_tree = top.attributes.kind == FileKind::Directory;
-            let start = (top.attributes.inode, [&top.path[..], b"/"].concat());
+            let start = (top.attributes.clone(), [&top.path[..], b"/"].concat());
             let deadline = Instant::now() + WALK_TIME_MAX;
             let mut walk = Walk::new(&pages, wanted, start, Vec::new(), Vec::new(), Depth::Tree, deadline)
                 .within(OWN_ITEMS_MIN, access.empty_reservation(Purpose::WalkEntries));

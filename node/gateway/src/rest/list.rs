@@ -98,8 +98,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, ApiError>
             (entries, next)
         }
         None => {
-            let (entries, after) =
-                walked_page(&access, (directory.inode, path), &parameters, deadline).await?;
+            let (entries, after) = walked_page(&access, (directory, path), &parameters, deadline).await?;
             (entries, after.map(|after| encode_path(&after)))
         }
     };
@@ -122,7 +121,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, ApiError>
 /// Returns the next entries in the order of their paths, and the path after which the next page begins.
 async fn walked_page(
     access: &Access,
-    start: (InodeNumber, Vec<u8>),
+    start: (Attributes, Vec<u8>),
     parameters: &ListParameters,
     deadline: Instant,
 ) -> Result<(Vec<WalkEntry>, Option<Vec<u8>>), ApiError> {

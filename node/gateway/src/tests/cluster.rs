@@ -56,6 +56,8 @@ pub(super) struct State {
     pub(super) full: AtomicBool,
     /// Number of applied mutations.
     pub(super) mutations: AtomicU64,
+    /// Number of directory entries in all replies.
+    pub(super) listed_entries: AtomicU64,
     /// Each get of a chunk consumes a permit.
     pub(super) gets: Semaphore,
     /// Each put of a chunk consumes a permit.
@@ -89,6 +91,7 @@ impl TestCluster {
             leaderless: AtomicBool::new(false),
             full: AtomicBool::new(false),
             mutations: AtomicU64::new(0),
+            listed_entries: AtomicU64::new(0),
             gets: Semaphore::new(Semaphore::MAX_PERMITS),
             puts: Semaphore::new(Semaphore::MAX_PERMITS),
             arrived_puts: AtomicU64::new(0),
@@ -235,7 +238,12 @@ impl State {
                 inodes: self.inodes(),
             }));
         }
-        Failure::split(self.metadata.view().answer(query)).unwrap()
+        let reply = Failure::split(self.metadata.view().answer(query)).unwrap();
+        if let Ok(Reply::Entries(page)) = &reply {
+            self.listed_entries
+                .fetch_add(page.entries.len() as u64, Ordering::SeqCst);
+        }
+        reply
     }
 
     async fn put(&self, request: PutChunkRequest) -> PutChunkResponse {

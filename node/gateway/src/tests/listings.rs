@@ -1,5 +1,7 @@
 //! Tests of `GET /files`.
 
+use std::sync::atomic::Ordering;
+
 use super::*;
 
 fn paths(listing: &Value) -> Vec<String> {
@@ -106,6 +108,55 @@ async fn a_page_begins_after_the_path_that_the_last_one_gave() {
         uri = format!("/files?limit=1&after={after}");
     }
     assert_eq!(rest.get("/files?prefix=nothing").await.json(), json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_directory_is_read_once_for_all_pages() {
+    let rest = Rest::start().await;
+    let directory = rest.make(InodeNumber::ROOT, "d", NewKind::Directory).await;
+    let count = 3000;
+    for number in 0..count {
+        rest.make(directory, &format!("{number:04}"), NewKind::File).await;
+    }
+    let mut listed = Vec::new();
+    while listed.len() < count {
+        let after = listed.last().cloned().unwrap_or_default();
+        let page = paths(
+            &rest
+                .get(&format!("/files?dir=d&limit=500&after={after}"))
+                .await
+                .json(),
+        );
+        assert_eq!(page.len(), 500);
+        listed.extend(page);
+    }
+    assert_eq!(
+        listed,
+        Vec::from_iter((0..count).map(|number| format!("d/{number:04}")))
+    );
+    // Once for its name and once for its attributes, and a few beyond the end of each page.
+    let read = rest.state().listed_entries.load(Ordering::SeqCst);
+    assert!(read < 2 * count as u64 + 100, "{read} entries were read");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_next_page_of_a_large_directory_is_current() {
+    let rest = Rest::start().await;
+    for number in 10..40 {
+        rest.put(&format!("d/{number}"), "").await;
+    }
+    let uri = "/files?prefix=d/&after=d/37";
+    assert_eq!(paths(&rest.get(uri).await.json()), ["d/38", "d/39"]);
+    for path in ["d/38.%FF", "d/380/x", "d/380.x"] {
+        rest.put(path, "").await;
+    }
+    assert_eq!(rest.ask("DELETE", "/upload/d/39", &[], "").await.status, 204);
+    let expected = ["d/38", "d/38.\u{fffd}", "d/380.x", "d/380/x"];
+    assert_eq!(paths(&rest.get(uri).await.json()), expected);
+    // This changes a listed subdirectory, and leaves the keys of `d` valid.
+    rest.put("d/380/y", "").await;
+    let page = rest.get("/files?dir=d&after=d/38.%FF&limit=1").await.json();
+    assert_eq!((&page[0]["path"], &page[0]["size"]), (&json!("d/380"), &json!(2)));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -178,6 +178,7 @@ impl OperationKind {
             Query::ReadDirectory { .. }
             | Query::ListKeys(_)
             | Query::ListKeysFor(..)
+            | Query::LookupAll(..)
             | Query::Prefetch(_) => OperationKind::List,
             Query::ReadLink { .. } => OperationKind::ReadLink,
             Query::GetXattr { .. } => OperationKind::GetXattr,

@@ -425,6 +425,7 @@ pub fn forbidden_reads(tree: Tree) -> Vec<Query> {
         .chain([Query::ListKeys(keys()), Query::ListKeysFor(keys(), reader)])
         .chain([Query::PathLocks { path: path() }, Query::SpaceAdvice])
         .chain([Query::FileUser(vec![tree.root])])
+        .chain([Query::LookupAll(tree.root, path())])
         .chain([Query::Object {
             from: tree.root,
             path: path(),

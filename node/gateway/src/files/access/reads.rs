@@ -44,6 +44,7 @@ impl Access {
             | Query::DefersRewrites
             | Query::Past(PastQuery::List | PastQuery::Details | PastQuery::Omissions(_)) => {}
             Query::Lookup { .. }
+            | Query::LookupAll(..)
             | Query::Resolve { .. }
             | Query::Object { .. }
             | Query::ReadDirectory { .. }
@@ -268,25 +269,60 @@ impl Access {
                     .await?
                 }
             };
-            if !inode.is_past() && inode != InodeNumber::ROOT {
-                return Ok(page);
-            }
-            for entry in std::mem::take(&mut page.entries) {
-                after = entry.cookie;
-                // The leader omits attributes only for clients that take leases, and the gateway takes none.
-                let Some(found) = &entry.attributes else { continue };
-                match self.admit(inode, &entry.name, found).await {
-                    Ok(()) => page.entries.push(entry),
-                    // A restore would take any other missing entry for a deleted one.
-                    Err(CallError::Denied(_) | CallError::Rejected(FsError::NotFound | FsError::Stale))
-                        if inode.is_list() || inode == InodeNumber::ROOT => {}
-                    Err(error) => return Err(error),
-                }
-            }
+            after = page.entries.last().map_or(after, |last| last.cookie);
+            self.retain_admitted(inode, &mut page).await?;
             if page.end || !page.entries.is_empty() {
                 return Ok(page);
             }
         }
+    }
+
+    /// Returns names after the cookie `after`. They include those that the request may not see, so only
+    /// [`Access::lookup_all`] may pass them on.
+    pub(in crate::files) async fn names(
+        &self,
+        inode: InodeNumber,
+        after: u64,
+    ) -> Result<DirectoryPage, CallError> {
+        self.require_on(inode, LIST).await?;
+        self.ask(Query::read_directory(inode, after, 64 << 10, EntryDetail::Name))
+            .await
+    }
+
+    /// Whether every possible leader answers [`Access::lookup_all`].
+    pub(crate) fn can_look_up_all(&self) -> bool {
+        (self.caller.service.node.feature_level)() >= level::SUBTREES
+    }
+
+    /// Returns the entries with these `names` as [`Access::page`] would.
+    pub(crate) async fn lookup_all(
+        &self,
+        inode: InodeNumber,
+        names: Vec<Name>,
+    ) -> Result<DirectoryPage, CallError> {
+        self.require_on(inode, LIST).await?;
+        let mut page = self.ask(Query::lookup_all(inode, names)).await?;
+        self.retain_admitted(inode, &mut page).await?;
+        Ok(page)
+    }
+
+    /// Removes the entries that the request may not see from a page of the directory `inode`.
+    async fn retain_admitted(&self, inode: InodeNumber, page: &mut DirectoryPage) -> Result<(), CallError> {
+        if !inode.is_past() && inode != InodeNumber::ROOT {
+            return Ok(());
+        }
+        for entry in std::mem::take(&mut page.entries) {
+            // The leader omits attributes only for clients that take leases, and the gateway takes none.
+            let Some(found) = &entry.attributes else { continue };
+            match self.admit(inode, &entry.name, found).await {
+                Ok(()) => page.entries.push(entry),
+                // A restore would take any other missing entry for a deleted one.
+                Err(CallError::Denied(_) | CallError::Rejected(FsError::NotFound | FsError::Stale))
+                    if inode.is_list() || inode == InodeNumber::ROOT => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     /// Returns a page of S3 keys, without those that the permissions in the listed tree hide.
