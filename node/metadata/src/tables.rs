@@ -237,7 +237,7 @@ rows_of_meta! {
     Format(b"format", (), u32),
     /// The log position and the global counters.
     Meta(b"state", (), MetaRecord),
-    /// During a quota recount, the key of the last directory entry examined.
+    /// During a recount of the whole filesystem, the key of the last directory entry examined.
     QuotaCount(b"quota_count", (), Bytes),
     /// Present in a cluster that predates tokens, until its first token is created. The REST API requires no
     /// token meanwhile.

@@ -30,7 +30,7 @@ use super::limits::{check_feature_level, level};
 use super::tables::{Inodes, LaneRecord, Lanes, LayoutRow, OpenUntilToken, Replicas, Sessions};
 use crate::apply::operations::run;
 use crate::compaction::apply::{relocate, rewrite, step_with_chunk};
-use crate::quotas::apply::accounting::count_for_quotas;
+use crate::quotas::apply::recount::count_for_quotas;
 use crate::snapshots::apply::catalog::prune_history;
 use crate::unlinked::apply::{reclaim_some, reclaim_step};
 
@@ -214,9 +214,11 @@ impl RowWriter {
         if before == level::FIRST && level >= level::SPACE {
             self.put_snapshot_settings(SnapshotSettings::NEW);
         }
-        // The hard links across the existing boundaries are not known yet.
-        if before < level::IDENTITIES && level >= level::IDENTITIES && self.has_quotas() {
-            self.begin_recount();
+        // The hard links across the existing boundaries are not known yet. And a tree that was linked below
+        // `SUBTREES` may have stale records, which no later recount would visit.
+        let reaches = |new: u32| before < new && level >= new;
+        if (reaches(level::IDENTITIES) || reaches(level::SUBTREES)) && self.has_quotas() {
+            self.begin_recount(InodeNumber::ROOT);
         }
         if before < level::AUDITS && level >= level::AUDITS {
             self.initialize_root_times()?;

@@ -5,9 +5,10 @@
 use imbl::OrdMap;
 use quorumfs_proto::InodeNumber;
 
+use super::tables::Uncounted;
 use crate::fault::StorageFault;
-use crate::store::overlay::Layers;
-use crate::tables::{QuotaCount, QuotaRecord, Quotas};
+use crate::store::overlay::{KeyRange, Layers};
+use crate::tables::{QuotaCount, QuotaRecord, Quotas, Rows as _};
 
 #[derive(Clone)]
 pub(crate) struct QuotaState {
@@ -21,7 +22,7 @@ impl QuotaState {
     pub(crate) fn load(layers: &Layers) -> Result<QuotaState, StorageFault> {
         Ok(QuotaState {
             records: layers.all::<Quotas, _>()?,
-            is_counting: layers.contains::<QuotaCount>(&())?,
+            is_counting: has_uncounted(layers)?,
         })
     }
 
@@ -34,4 +35,10 @@ impl QuotaState {
     pub(crate) fn records(&self) -> &OrdMap<InodeNumber, QuotaRecord> {
         &self.records
     }
+}
+
+/// Whether a recount has anything left to visit.
+pub(super) fn has_uncounted(layers: &Layers) -> Result<bool, StorageFault> {
+    let directories = KeyRange::prefix(Uncounted::PREFIX);
+    Ok(layers.contains::<QuotaCount>(&())? || layers.first::<Uncounted>(directories)?.is_some())
 }

@@ -27,6 +27,7 @@ mod omissions;
 mod quotas;
 mod ranges;
 mod records;
+mod recounts;
 mod retained;
 mod rewriting;
 mod scopes;

@@ -335,6 +335,7 @@ pub fn dump(view: &View) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
     dump_table::<History>(view, b"", &mut rows);
     dump_table::<SnapshotState>(view, b"snapshots", &mut rows);
     dump_table::<QuotaCount>(view, b"quota_count", &mut rows);
+    dump_table::<crate::quotas::tables::Uncounted>(view, b"uncounted", &mut rows);
     dump_table::<crate::settings::SettingValues>(view, b"setting", &mut rows);
     dump_table::<crate::settings::DefaultDurability>(view, b"durability", &mut rows);
     dump_table::<ReservedBytes>(view, b"set_aside", &mut rows);

@@ -21,6 +21,7 @@ use crate::apply::transaction::Transaction;
 use crate::fault::Failure;
 use crate::objects::tables::UploadBuckets;
 use crate::quotas::apply::links::note_name;
+use crate::quotas::apply::recount::keep_in_recount;
 use crate::store::overlay::KeyRange;
 use crate::tables::{DirentKey, DirentRecord, Dirents, Unlinked};
 
@@ -61,6 +62,7 @@ fn drop_tree(transaction: &mut Transaction, entry: &DirentRecord) -> Result<bool
     let last = drop_link(transaction, *entry, Held::Open)?;
     if entry.kind == FileKind::Directory && transaction.inode(entry.inode)?.attributes.size > 0 {
         transaction.writer.put_reclaimable(entry.inode);
+        keep_in_recount(transaction, entry.inode)?;
     }
     Ok(last)
 }

@@ -6,9 +6,8 @@
 //! during a recount. Moving a non-empty directory across a boundary is rejected too, unless it has its own
 //! quota, because that would require recounting its subtree.
 //!
-//! When a non-empty directory gains or loses a quota, [`crate::LogBody::CountForQuotas`] steps through all
-//! directory entries of the filesystem in key order. During this recount, a new or moved inode finds its
-//! quota by walking up to the root, because its parent's record may be stale.
+//! When a non-empty directory gains or loses a quota, [`super::recount`] visits its subtree. Meanwhile, a new
+//! or moved inode finds its quota by walking up to the root, because its parent's record may be stale.
 //!
 //! The directory of a mount token is a boundary too, with or without limits, and [`crate::tokens::scopes`]
 //! relies on these records. [`super::links`] tracks the hard links that are older than a boundary between
@@ -23,21 +22,19 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use quorumfs_proto::command::Target;
 use quorumfs_proto::quota::{QuotaLimits, QuotaUse};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult};
 
 use super::ledger::{Ledger, quota_within};
-use super::links::{follow_names, may_have_stale_names};
+use super::links::may_have_stale_names;
+use super::recount::keep_in_recount;
 use crate::apply::transaction::Transaction;
-use crate::apply::writer::{KeptFor, RowWriter};
+use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
-use crate::limits::{COUNTED_ANCESTORS_MAX, OVERDRAFT_BYTES_MAX, OVERDRAFT_INODES_MAX, QUOTAS_MAX, level};
+use crate::limits::{OVERDRAFT_BYTES_MAX, OVERDRAFT_INODES_MAX, QUOTAS_MAX, level};
 use crate::quotas::charges::Counted;
-use crate::quotas::queries::ANCESTORS_MAX;
-use crate::store::overlay::KeyRange;
-use crate::tables::{Dirents, Inodes, Key as _, QuotaCount, QuotaRecord, Quotas};
+use crate::tables::{Inodes, QuotaRecord, Quotas};
 
 pub(crate) fn set_quota(
     transaction: &mut Transaction,
@@ -53,7 +50,7 @@ pub(crate) fn set_quota(
     if transaction.inode(directory)?.attributes.size > 0
         && was_boundary != transaction.writer.summary.is_boundary(directory)
     {
-        transaction.writer.begin_recount();
+        transaction.writer.begin_recount(directory);
     }
     Ok(OperationResult::Done)
 }
@@ -105,6 +102,7 @@ pub(crate) fn count_in(
     directory: InodeNumber,
     names_left: u32,
 ) -> Result<(), Failure> {
+    keep_in_recount(transaction, inode)?;
     if transaction.writer.summary.quotas.records.is_empty() {
         return Ok(());
     }
@@ -155,8 +153,11 @@ pub(crate) fn count_in(
         return Err(FsError::CrossesQuota.into());
     }
     // A detached tree that was begun before the boundary existed does not record it yet.
-    if takes_stale_entries && !summary.quotas.is_counting && summary.innermost_scope(towards).is_some() {
-        transaction.writer.begin_recount();
+    if takes_stale_entries
+        && (summary.feature_level >= level::SUBTREES
+            || (!summary.quotas.is_counting && summary.innermost_scope(towards).is_some()))
+    {
+        transaction.writer.begin_recount(inode);
     }
     if is_tracked {
         transaction.load(inode)?.charge.is_hard_linked = true;
@@ -250,96 +251,7 @@ pub(crate) fn count_changes(transaction: &mut Transaction) -> Result<(), Failure
     Ok(())
 }
 
-/// Applies [`crate::LogBody::CountForQuotas`].
-pub(crate) fn count_for_quotas(writer: &mut RowWriter, entries_max: u32) -> Result<(), StorageFault> {
-    let Some(after) = writer.get::<QuotaCount>(&())? else {
-        return Ok(());
-    };
-    // Directories may have moved since a snapshot, so today's boundaries would put its files into the wrong
-    // scopes.
-    let newest = writer.snapshots().next_back();
-    if !newest.is_some_and(|newest| writer.summary.scopes.depends_on(newest.id)) {
-        writer.kept_for = KeptFor::None;
-    }
-    let mut step = Transaction::new(writer, 0);
-    let done = count_some(&mut step, &after, entries_max.max(1) as usize);
-    step.finish_step(done, "counting for quotas")
-}
-
-fn count_some(transaction: &mut Transaction, after: &[u8], entries_max: usize) -> Result<(), Failure> {
-    let rest = KeyRange::ALL.after(after);
-    let rows = transaction.writer.collect::<Dirents>(rest, entries_max)?;
-    let mut last = match rows.last() {
-        Some((key, _)) if rows.len() == entries_max => Some(Bytes::from(key.to_key())),
-        _ => None,
-    };
-    let mut previous = None;
-    let mut known = BTreeMap::new();
-    let mut reads = 0u32;
-    let is_bounded = transaction.writer.summary.feature_level >= level::MOUNT_TOKENS;
-    // A step moves no directory and no boundary, so it needs to read each ancestor only once. That changes
-    // where the step ends.
-    let remembers_ancestors = transaction.writer.summary.feature_level >= level::TEAMS;
-    for (at, (key, entry)) in rows.iter().enumerate() {
-        if is_bounded && reads >= COUNTED_ANCESTORS_MAX {
-            last = Some(Bytes::from(rows[at - 1].0.to_key()));
-            break;
-        }
-        let summary = &transaction.writer.summary;
-        let mut passed = Vec::new();
-        let towards = match previous {
-            Some((directory, towards)) if directory == key.directory => towards,
-            _ => summary.quota_within_known(key.directory, &known, |inode| {
-                passed.push(inode);
-                transaction.peek(inode)
-            })?,
-        };
-        previous = Some((key.directory, towards));
-        reads = reads.saturating_add(passed.len() as u32);
-        // A walk that was cut off says nothing about the directories that it has passed.
-        if remembers_ancestors && passed.len() < ANCESTORS_MAX {
-            known.extend(passed.into_iter().map(|directory| (directory, towards)));
-        }
-        let Some(record) = transaction.peek(entry.inode)? else {
-            continue;
-        };
-        let has_other_names = entry.kind != FileKind::Directory && record.attributes.links > 1;
-        let is_elsewhere = record.quota_directory != towards;
-        if has_other_names && transaction.writer.summary.feature_level >= level::IDENTITIES {
-            if transaction
-                .writer
-                .set_foreign(entry.inode, key.clone(), is_elsewhere.then_some(towards))?
-            {
-                reads = reads.saturating_add(follow_names(transaction, entry.inode)?);
-            }
-        } else if is_elsewhere
-            && !(has_other_names
-                && transaction
-                    .writer
-                    .summary
-                    .leaves_scope(record.quota_directory, towards))
-        {
-            transaction.inode_mut(entry.inode)?.quota_directory = towards;
-        }
-    }
-    match last {
-        Some(last) => transaction.writer.put::<QuotaCount>(&(), &last),
-        None => {
-            transaction.writer.remove::<QuotaCount>(&());
-            transaction.writer.quotas_mut().is_counting = false;
-            transaction.writer.finish_scopes();
-        }
-    }
-    Ok(())
-}
-
 impl RowWriter {
-    /// Starts a recount from the first entry, even if one is already in progress.
-    pub(crate) fn begin_recount(&mut self) {
-        self.put::<QuotaCount>(&(), &Bytes::new());
-        self.quotas_mut().is_counting = true;
-    }
-
     /// Writes a quota, or removes it if its directory is not a boundary and nothing counts towards it.
     pub(super) fn put_quota(&mut self, directory: InodeNumber, quota: QuotaRecord) {
         if quota.limits.is_none()
@@ -369,7 +281,7 @@ impl RowWriter {
             self.put_quota(root, quota);
             let directory = self.get::<Inodes>(&root)?.map(|record| record.attributes);
             if directory.is_some_and(|directory| directory.links > 0 && directory.size > 0) {
-                self.begin_recount();
+                self.begin_recount(root);
             }
         }
         Ok(())

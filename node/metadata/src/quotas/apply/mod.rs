@@ -3,4 +3,5 @@
 pub(crate) mod accounting;
 mod ledger;
 pub(crate) mod links;
+pub(crate) mod recount;
 pub(crate) mod unnamed;

@@ -45,7 +45,7 @@ pub(super) fn add_scope(transaction: &mut Transaction, root: InodeNumber) -> Res
         },
     );
     if !is_empty {
-        transaction.writer.begin_recount();
+        transaction.writer.begin_recount(root);
     }
     put_boundary(transaction, root, limits)
 }
