@@ -37,6 +37,7 @@ mod fatal;
 mod flusher;
 mod heartbeats;
 mod intake;
+mod laggards;
 mod log;
 mod maintenance;
 mod members;
@@ -69,7 +70,7 @@ mod wal;
 pub use self::wal::frame as wal_frame;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
@@ -92,6 +93,7 @@ use self::log::LogStore;
 use self::meters::Applied;
 use self::network::NetworkFactory;
 use self::rescue::SpaceRefusals;
+use self::snapshot::Receipt;
 use self::state_machine::{Outlets, StateMachine};
 use self::succession::Succession;
 use self::types::{TypeConfig, VoterId, member, nodes_of};
@@ -156,6 +158,10 @@ struct Inner {
     suspects: AtomicBool,
     /// Held while a snapshot is being received. Records when snapshots were rejected for lack of space.
     receiving: tokio::sync::Mutex<SpaceRefusals>,
+    /// The progress of that snapshot.
+    receipt: Mutex<Option<Receipt>>,
+    /// See [`Consensus::set_other_spare_bytes`].
+    other_spare_bytes: AtomicI64,
     options: ConsensusOptions,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -236,7 +242,6 @@ impl Consensus {
         let outlets = Outlets {
             effects,
             applied: applied.clone(),
-            traffic: network.traffic.clone(),
             log_only: options.log_only.is_some(),
             observer: options.observer.clone(),
         };
@@ -277,6 +282,8 @@ impl Consensus {
             applied,
             suspects: AtomicBool::new(false),
             receiving: tokio::sync::Mutex::default(),
+            receipt: Mutex::default(),
+            other_spare_bytes: AtomicI64::new(0),
             options,
             tasks: Mutex::default(),
         }));

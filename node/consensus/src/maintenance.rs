@@ -14,18 +14,23 @@
 //! - One unit is kept before a snapshot, so that a follower can catch up from the log after a short outage.
 //! - A log of more than 32 MiB that has hardly grown for 10 s is shortened: a snapshot is built, and the log
 //!   that is kept before it is limited to a quarter of the size of the metadata database.
-//! - If a purge has waited 1 s for a follower, and the log has reached 16 units or its reserve is used up,
-//!   the leader sends that follower a snapshot instead.
+//! - The log that [`laggards`](super::laggards) need is kept while there is room for it: it may take half of
+//!   the space that can be used before space is low, or 16 units if space is low anyway. Its index and its
+//!   open files are limited too.
+//! - If a purge has waited 1 s for a follower, and there is no room, or the log has reached 16 units and that
+//!   follower has no claim to it, the leader sends the follower a snapshot instead.
 //! - While the log's reserve or the metadata reserve is used up, or the log is larger than the space that is
 //!   left for file data, every file that the snapshot covers may be purged.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nix::sys::resource::{Resource, getrlimit};
 use openraft::async_runtime::WatchReceiver;
 use quorumfs_blocks::disk::reserve::Reserve;
 use quorumfs_blocks::disk::{Disk, reserve};
 use quorumfs_metadata::{LogBody, LogCommand};
+use quorumfs_planner::thresholds::spare_bytes;
 use quorumfs_runtime::{Step, StepResult};
 
 use super::{Consensus, Ordering};
@@ -50,6 +55,8 @@ const TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
 const QUIET_INTERVAL: Duration = Duration::from_secs(10);
 const QUIET_GROWTH_BYTES: u64 = 256 << 10;
 const QUIET_LOG_BYTES: u64 = 32 << 20;
+/// The most entries that are kept for followers. Their index takes 160 MB.
+const KEPT_ENTRIES_MAX: u64 = 4_000_000;
 
 /// The time of the last action.
 #[derive(Default)]
@@ -82,6 +89,12 @@ struct LogRequests {
     /// Whether the log is larger than the space that is left for file data, so that writes may soon fail
     /// because of it.
     displaces_data: bool,
+    /// The estimated size of a snapshot.
+    snapshot_bytes: u64,
+    /// Whether the disk and the memory allow keeping the log for followers.
+    may_keep: bool,
+    /// The entry after which followers need the log.
+    needed_after: Option<u64>,
 }
 
 /// What the maintenance keeps between its steps.
@@ -104,12 +117,13 @@ impl Consensus {
         if state.disk.is_none() {
             state.disk = Disk::of(&self.0.options.directory).ok().map(Arc::new);
         }
-        let data_bytes = self.check_free_space(state.disk.clone()).await;
+        let (data_bytes, capacity_bytes) = self.check_free_space(state.disk.clone()).await;
         state.requests.displaces_data = data_bytes < self.0.log.status().bytes;
         // A node with unreliable metadata does not purge its log, which may be all that it has left (see
         // `StateMachine::stall_or_fail`). Only the disk's capacity bounds the log then.
         if self.trouble().is_none() {
             self.check_quiet(&mut state.requests).await;
+            self.keep_for_laggards(&mut state.requests, spare_bytes(data_bytes, capacity_bytes));
             self.bound_log(&mut state.requests).await;
             self.end_streams_that_block_purge(&mut state.requests);
             self.transfer_if_slow(&mut state.last_transfer).await;
@@ -131,6 +145,11 @@ impl Consensus {
         self.0.has_metadata_reserve.load(Ordering::Relaxed)
     }
 
+    /// Sets what the node's other disks, less any reservations, add to the [`spare_bytes`] of the log's disk.
+    pub fn set_other_spare_bytes(&self, bytes: i64) {
+        self.0.other_spare_bytes.store(bytes, Ordering::Relaxed);
+    }
+
     /// Whether `command` is admitted although only the metadata reserve is free.
     pub(super) fn may_use_metadata_reserve(&self, command: &LogCommand, is_granted: bool) -> bool {
         let has_snapshots = || self.0.metadata.view().snapshots().next().is_some();
@@ -144,8 +163,8 @@ impl Consensus {
         }
     }
 
-    /// Returns the space that is left for file data on the log's disk.
-    async fn check_free_space(&self, disk: Option<Arc<Disk>>) -> u64 {
+    /// Returns the space that is left for file data on the log's disk, and the size of that disk.
+    async fn check_free_space(&self, disk: Option<Arc<Disk>>) -> (u64, u64) {
         let status = self.0.log.status();
         if !status.reserve_held {
             // Not awaited: creating the reserve can take a long time on a slow disk, and must not delay the
@@ -161,12 +180,13 @@ impl Consensus {
         let free = quorumfs_runtime::blocking(move || disk?.space().ok());
         // If the free space is unknown, assume there is enough. A failed write then reveals a full disk; the
         // reserve covers that case.
-        let (free_bytes, reserved_bytes) = match free.await {
+        let (free_bytes, reserved_bytes, capacity_bytes) = match free.await {
             Ok(Some(space)) => (
                 space.available_bytes,
                 Reserve::of(&space, reserve::BYTES_MAX).after_writes,
+                space.capacity_bytes,
             ),
-            _ => (u64::MAX, 0),
+            _ => (u64::MAX, 0, 0),
         };
         self.0
             .flusher
@@ -187,7 +207,7 @@ impl Consensus {
                 "the log's disk is nearly full: only commands that free space are admitted"
             );
         }
-        free_bytes.saturating_sub(reserved_bytes)
+        (free_bytes.saturating_sub(reserved_bytes), capacity_bytes)
     }
 
     /// Notices when a burst of writes has ended, so that its entries do not occupy the disk until the next
@@ -199,14 +219,42 @@ impl Consensus {
         let bytes = self.0.log.status().bytes;
         let before = std::mem::replace(&mut requests.checked_bytes, bytes);
         requests.quiet_keep_bytes = None;
-        if bytes > QUIET_LOG_BYTES && bytes.abs_diff(before) < QUIET_GROWTH_BYTES {
-            let metadata = self.0.metadata.clone();
-            if let Ok(Ok(file_bytes)) = quorumfs_runtime::blocking(move || metadata.file_bytes()).await {
-                // A follower gains nothing from a log that is larger than a snapshot, which is a fraction of
-                // the database file.
-                requests.quiet_keep_bytes = Some(self.0.options.keep_log_bytes.min(file_bytes / 4));
-            }
+        if bytes <= QUIET_LOG_BYTES {
+            return;
         }
+        let metadata = self.0.metadata.clone();
+        if let Ok(Ok(file_bytes)) = quorumfs_runtime::blocking(move || metadata.file_bytes()).await {
+            // A snapshot is a fraction of the database file.
+            requests.snapshot_bytes = file_bytes / 4;
+        }
+        if bytes.abs_diff(before) < QUIET_GROWTH_BYTES {
+            // A follower gains nothing from a log that is larger than a snapshot.
+            requests.quiet_keep_bytes = Some(self.0.options.keep_log_bytes.min(requests.snapshot_bytes));
+        }
+    }
+
+    /// Decides how much of the log is kept for followers. Its disk has `spare_bytes` until space is low.
+    fn keep_for_laggards(&self, requests: &mut LogRequests, spare_bytes: i64) {
+        let metrics = self.metrics();
+        let hold_bytes = self.0.options.hold_log_bytes_max;
+        let spare_bytes = spare_bytes.saturating_add(self.0.other_spare_bytes.load(Ordering::Relaxed));
+        let files_max = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft / 8);
+        let log = self.0.log.index();
+        let log_bytes = log.wal_bytes();
+        let is_low_anyway = spare_bytes.saturating_add_unsigned(log_bytes) < 0;
+        let bytes_max = if is_low_anyway {
+            hold_bytes
+        } else {
+            spare_bytes.max(0).unsigned_abs()
+        };
+        requests.may_keep = log_bytes < bytes_max
+            && log.range().end - log.range().start < KEPT_ENTRIES_MAX
+            && (log.files.len() as u64) < files_max;
+        requests.needed_after =
+            self.0
+                .network
+                .laggards
+                .needed_after(&metrics, &log, hold_bytes + requests.snapshot_bytes);
     }
 
     /// Requests a snapshot when the log has grown enough since the last one, and purges the files that a
@@ -232,13 +280,19 @@ impl Consensus {
             let _ = raft.trigger().snapshot().await;
         }
         let Some(taken) = taken else { return };
-        let keep_bytes = if is_out_of_reserve {
-            0
+        let upto = if is_out_of_reserve {
+            self.purgeable_behind(taken.index, 0)
         } else {
-            quiet_keep_bytes.unwrap_or(self.0.options.keep_log_bytes)
+            let kept_after = requests.needed_after.filter(|_| requests.may_keep);
+            let index = taken.index.min(kept_after.unwrap_or(u64::MAX));
+            self.purgeable_behind(index, quiet_keep_bytes.unwrap_or(self.0.options.keep_log_bytes))
         };
-        let upto = self.purgeable_behind(taken.index, keep_bytes);
         if upto > requests.purge_upto {
+            if requests.needed_after.is_some_and(|index| index < upto) {
+                tracing::warn!(
+                    "there is no room to keep the log for a node that is catching up: free space, or write less for a while"
+                );
+            }
             requests.purge_upto = upto;
             let _ = raft.trigger().purge_log(upto).await;
         }
@@ -255,7 +309,11 @@ impl Consensus {
         }
         let waits_since = *requests.waits_since.get_or_insert_with(Instant::now);
         let is_long = self.0.log.index().weight_bytes() >= self.0.options.hold_log_bytes_max;
-        if waits_since.elapsed() >= PURGE_WAIT_MAX && (is_long || self.0.log.is_out_of_reserve()) {
+        let is_claimed = requests
+            .needed_after
+            .is_some_and(|index| index < requests.purge_upto);
+        let lacks_room = !requests.may_keep || self.0.log.is_out_of_reserve();
+        if waits_since.elapsed() >= PURGE_WAIT_MAX && (lacks_room || is_long && !is_claimed) {
             self.0.network.cutoff.raise(requests.purge_upto);
         }
     }

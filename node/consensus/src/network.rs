@@ -26,7 +26,7 @@ use quorumfs_proto::{Addresses, Member, codec};
 use quorumfs_wire as wire;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::commit_only;
@@ -34,9 +34,10 @@ use super::credentials::Introducer;
 use super::cutoff::{Cutoff, Overtaken};
 use super::fatal::FatalSignal;
 use super::heartbeats::{Heartbeats, LivenessEpoch, SlowLinks};
+use super::laggards::Laggards;
 use super::options::ConsensusOptions;
 use super::repeats::Previous;
-use super::snapshot::{INSTALL_TIMEOUT, PROGRESS_TIMEOUT, Snapshot, SnapshotData, SnapshotTraffic, parts};
+use super::snapshot::{INSTALL_TIMEOUT, PROGRESS_TIMEOUT, Snapshot, SnapshotData, parts};
 use super::types::{SnapshotMeta, TypeConfig, Vote, VoterId};
 use super::vote_request::WireVoteRequest;
 use crate::transport::{Peer, Purpose, Transport};
@@ -89,7 +90,9 @@ pub struct NetworkFactory {
     id: VoterId,
     pub(super) transport: Arc<Transport>,
     introducer: Introducer,
-    pub(super) traffic: SnapshotTraffic,
+    /// Admits one outgoing snapshot at a time.
+    sending: Arc<Semaphore>,
+    pub(super) laggards: Laggards,
     /// Ends the replication streams that have blocked a log purge for too long.
     pub(super) cutoff: Cutoff,
     fatal: FatalSignal,
@@ -111,7 +114,8 @@ impl NetworkFactory {
             id: VoterId(options.id),
             transport,
             introducer,
-            traffic: SnapshotTraffic::new(options.hold_log_bytes_max),
+            sending: Arc::new(Semaphore::new(1)),
+            laggards: Laggards::default(),
             cutoff: Cutoff::default(),
             fatal,
             stood_down: Arc::new(options.log_only.is_some().into()),
@@ -459,9 +463,11 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
             )
             .into());
         }
+        let index = snapshot.meta.last_log_id.map_or(0, |id| id.index);
+        let _transfer = self.shared.laggards.begin_transfer(self.target, index);
         let mut cancel = pin!(cancel);
         let _turn = tokio::select! {
-            turn = self.shared.traffic.turn() => turn,
+            turn = self.shared.sending.acquire() => turn,
             closed = &mut cancel => return Err(closed.into()),
         };
         let SnapshotData::Held(held) = snapshot.snapshot else {
@@ -482,7 +488,9 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
                 return Err(self.timeout(RPCTypes::InstallSnapshot, waited).into());
             }
         };
-        Ok(decode(outcome.map(tonic::Response::into_inner))?)
+        let response = decode(outcome.map(tonic::Response::into_inner))?;
+        tracing::info!(follower = %self.target, index, "sent the metadata to a follower");
+        Ok(response)
     }
 }
 

@@ -102,8 +102,8 @@ pub struct ConsensusOptions {
     pub snapshot_log_bytes: u64,
     /// Bytes of log kept behind a snapshot, so that a follower that was away briefly needs no snapshot.
     pub keep_log_bytes: u64,
-    /// The log weight (disk bytes plus a cost per entry for memory) up to which followers may delay a purge.
-    /// They delay it while they receive a snapshot, or while they still stream the entries to be purged.
+    /// How much further a follower may fall behind before it gets a snapshot, in addition to the size of that
+    /// snapshot. Also the most log that is kept for followers while space is low anyway.
     pub hold_log_bytes_max: u64,
     /// A leader transfers leadership if its log flush takes longer than this.
     pub slow_flush_ms: u64,

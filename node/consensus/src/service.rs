@@ -198,11 +198,17 @@ impl Consensus {
             let header = receive_header(&mut incoming).await.map_err(not_received)?;
             let SnapshotHeader { vote, meta } = body(self.0.id, &header)?;
             self.check_log_ids(&vote, meta.last_log_id.into_iter())?;
-            let received = receive_rows(&mut incoming, self.0.metadata.clone()).await;
+            tracing::info!(
+                "receiving the metadata, because the leader's log lacks entries that this node needs"
+            );
+            let began = Instant::now();
+            scopeguard::defer! { *self.0.receipt.lock() = None; }
+            let received = receive_rows(&mut incoming, self.0.metadata.clone(), &self.0.receipt).await;
             if let Err(ReceiveError::Storage(StorageFault::NoSpace { .. })) = received {
                 refusals.note();
             }
             let received = received.map_err(not_received)?;
+            tracing::info!(seconds = began.elapsed().as_secs(), "received the metadata");
             if let chunks @ 1.. = self.rescue(received.view()).await? {
                 if !refusals.note() {
                     return Err(Status::resource_exhausted(format!(
@@ -237,6 +243,7 @@ impl Consensus {
 }
 
 fn not_received(error: ReceiveError) -> Status {
+    tracing::warn!(%error, "receiving the metadata failed; the leader will send it again");
     match error {
         ReceiveError::CutShort(_) => Status::aborted(error.to_string()),
         ReceiveError::Malformed(_) => Status::data_loss(error.to_string()),

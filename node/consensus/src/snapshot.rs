@@ -13,9 +13,10 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::{Stream, StreamExt};
 use openraft::alias::SnapshotOf;
 use openraft::storage::RaftSnapshotBuilder;
+use parking_lot::Mutex;
 use quorumfs_wire as wire;
 use quorumfs_wire::snapshot_part::Part;
-use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::flusher::{FlushError, Flusher};
@@ -81,32 +82,12 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-/// Limits the sending of snapshots to one at a time, and keeps the log while one is sent.
-#[derive(Clone)]
-pub struct SnapshotTraffic {
-    gate: Arc<Semaphore>,
-    hold_log_bytes_max: u64,
-}
-
-impl SnapshotTraffic {
-    /// While a snapshot is sent, the log may grow to `hold_log_bytes_max`.
-    pub fn new(hold_log_bytes_max: u64) -> SnapshotTraffic {
-        SnapshotTraffic {
-            gate: Arc::new(Semaphore::new(1)),
-            hold_log_bytes_max,
-        }
-    }
-
-    /// Waits for the permission to send.
-    pub async fn turn(&self) -> SemaphorePermit<'_> {
-        self.gate.acquire().await.expect("the gate is never closed")
-    }
-
-    /// Whether building a new snapshot must be postponed, because it would allow the log to be purged during
-    /// a transfer.
-    pub fn must_wait(&self, log_bytes: u64) -> bool {
-        self.gate.available_permits() == 0 && log_bytes < self.hold_log_bytes_max
-    }
+/// How much of a snapshot this node has received.
+#[derive(Clone, Copy, Debug)]
+pub struct Receipt {
+    pub bytes: u64,
+    /// The share of the rows, unless the sender has not told their number.
+    pub percent: Option<u64>,
 }
 
 fn put_row(out: &mut BytesMut, row: &Row) {
@@ -150,13 +131,15 @@ pub fn parts(
 ) -> (Sending, impl Stream<Item = wire::SnapshotPart> + Send + 'static) {
     let (sender, receiver) = mpsc::channel(PIECES_AHEAD);
     let reading = quorumfs_runtime::blocking(move || {
+        let total_rows = snapshot.row_count()?;
         let mut rows = 0;
         let mut crc = 0;
         let mut buffer = BytesMut::with_capacity(PIECE_BYTES);
         // A send fails when the receiver is gone: then the rest is not needed.
         let send = |part| {
+            let part = Some(part);
             sender
-                .blocking_send(wire::SnapshotPart { part: Some(part) })
+                .blocking_send(wire::SnapshotPart { part, total_rows })
                 .is_ok()
         };
         if !send(Part::Header(header)) {
@@ -204,36 +187,49 @@ pub enum ReceiveError {
     Panicked(#[from] tokio::task::JoinError),
 }
 
-async fn next_part(incoming: &mut Incoming<'_>) -> Result<Part, ReceiveError> {
+/// Returns the next part, and the number of rows in the whole snapshot.
+async fn next_part(incoming: &mut Incoming<'_>) -> Result<(Part, u64), ReceiveError> {
     let cut = |reason: &str| ReceiveError::CutShort(reason.to_string());
     match tokio::time::timeout(PROGRESS_TIMEOUT, incoming.next()).await {
         Err(_) => Err(cut("the sender fell silent")),
         Ok(None) => Err(cut("the sender stopped before the end")),
         Ok(Some(Err(status))) => Err(cut(status.message())),
-        Ok(Some(Ok(message))) => message.part.ok_or(ReceiveError::Malformed("an empty part")),
+        Ok(Some(Ok(message))) => Ok((
+            message.part.ok_or(ReceiveError::Malformed("an empty part"))?,
+            message.total_rows,
+        )),
     }
 }
 
 /// Receives the header of a snapshot.
 pub async fn receive_header(incoming: &mut Incoming<'_>) -> Result<wire::RaftMessage, ReceiveError> {
-    match next_part(incoming).await? {
+    match next_part(incoming).await?.0 {
         Part::Header(header) => Ok(header),
         _ => Err(ReceiveError::Malformed("no header")),
     }
 }
 
-/// Receives the parts after the header. The snapshot is on disk when this returns.
+/// Receives the parts after the header, and keeps `receipt` current. The snapshot is on disk when this
+/// returns.
 pub async fn receive_rows(
     incoming: &mut Incoming<'_>,
     metadata: Arc<MetadataStore>,
+    receipt: &Mutex<Option<Receipt>>,
 ) -> Result<Received, ReceiveError> {
     let mut installation = quorumfs_runtime::blocking(move || metadata.begin_install()).await??;
-    let mut row_count = 0;
+    let mut row_count = 0_u64;
     let mut crc = 0;
+    let mut received_bytes = 0;
     loop {
-        match next_part(incoming).await? {
+        let (part, total_rows) = next_part(incoming).await?;
+        *receipt.lock() = Some(Receipt {
+            bytes: received_bytes,
+            percent: (100 * row_count).checked_div(total_rows),
+        });
+        match part {
             Part::Header(_) => return Err(ReceiveError::Malformed("a second header")),
             Part::Rows(bytes) => {
+                received_bytes += bytes.len() as u64;
                 crc = crc32c::crc32c_append(crc, &bytes);
                 let rows = take_rows(bytes).ok_or(ReceiveError::Malformed("a broken row"))?;
                 row_count += rows.len() as u64;

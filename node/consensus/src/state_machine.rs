@@ -27,7 +27,7 @@ use super::meters::Applied;
 use super::options::Observer;
 use super::position::decode_position;
 use super::rescue::{RescueError, rescue_content};
-use super::snapshot::{Builder, Snapshot, SnapshotData, SnapshotTraffic, held_snapshot};
+use super::snapshot::{Builder, Snapshot, SnapshotData, held_snapshot};
 use super::types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig, body_of, command_of, point_of};
 use quorumfs_metadata::{ApplyResult, Batch, EntryKind, LogBody, MetadataStore, Position, RaftSnapshot};
 
@@ -68,7 +68,6 @@ pub struct Outlets {
     /// Work for recovery and sweep.
     pub effects: mpsc::Sender<AppliedEffects>,
     pub applied: Arc<Applied>,
-    pub traffic: SnapshotTraffic,
     /// Whether nothing is applied, because there is no state to apply it to.
     pub log_only: bool,
     /// Notified of inode changes before they are visible, and of lock changes afterwards.
@@ -403,14 +402,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
-        // A new snapshot leads to a purge, after which a follower that is receiving the old snapshot would
-        // need another one. So postpone it, unless the log has grown too long.
-        if self.outlets.log_only || !force && self.outlets.traffic.must_wait(self.log.index().weight_bytes())
-        {
-            return None;
-        }
-        Some(self.get_snapshot_builder().await)
+    async fn try_create_snapshot_builder(&mut self, _force: bool) -> Option<Builder> {
+        (!self.outlets.log_only).then(|| Builder(self.flusher.clone()))
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {

@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::Consensus;
 use super::log::LogStatus;
+use super::snapshot::Receipt;
 
 /// The status of a node that is about to discard its metadata.
 const STOOD_DOWN: &str =
@@ -155,6 +156,13 @@ impl Consensus {
     pub fn why_not_participating(&self) -> Option<String> {
         if let Some(trouble) = self.trouble() {
             return Some(trouble);
+        }
+        if let Some(Receipt { bytes, percent }) = *self.0.receipt.lock() {
+            let share = percent.map_or(String::new(), |percent| format!("{percent} %, "));
+            let mebibytes = bytes >> 20;
+            return Some(format!(
+                "it is receiving the metadata to catch up ({share}{mebibytes} MiB so far)"
+            ));
         }
         let metrics = self.metrics();
         if metrics.membership_config.voter_ids().next().is_none() {

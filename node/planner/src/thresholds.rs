@@ -21,3 +21,11 @@ pub const FULL_BYTES: u64 = 4 << 20;
 
 const _: () = assert!(BACKGROUND_PERCENT > SNAPSHOTS_PERCENT);
 const _: () = assert!(AMPLE_BYTES > GROWTH_BYTES && GROWTH_BYTES > RESUME_BYTES && RESUME_BYTES > FULL_BYTES);
+
+/// Returns how much of `free_bytes` can be used before space is low; negative if it is low already.
+pub fn spare_bytes(free_bytes: u64, capacity_bytes: u64) -> i64 {
+    let low_bytes = capacity_bytes / 100 * SNAPSHOTS_PERCENT;
+    0_i64
+        .saturating_add_unsigned(free_bytes)
+        .saturating_sub_unsigned(low_bytes)
+}

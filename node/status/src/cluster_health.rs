@@ -385,6 +385,12 @@ impl Facts {
                 continue;
             };
             notices.extend(report.said.slow_links.iter().cloned());
+            // A node that is a few entries behind is merely busy.
+            if let (entries @ 100.., true) = (report.entries_behind, report.participates()) {
+                notices.push(format!(
+                    "node {slot} is catching up, with {entries} log entries to go"
+                ));
+            }
             let outdated = &report.said.outdated_settings;
             notices.extend((!outdated.is_empty()).then(|| format!("node {slot}: {outdated}")));
             let recovered = report

@@ -299,6 +299,7 @@ impl HealthMonitor {
             first_record: profile.map(|profile| profile.first_record(usable_bytes.max(1))),
             catches_up_since: None,
             is_bulk_blocked,
+            entries_behind: index_due.unwrap_or(0).saturating_sub(status.applied_index),
             is_stalled: Some(status.applied_index) < index_due
                 && previous.is_some_and(|previous| previous.said.applied_index == status.applied_index),
             lacks_since: (status.chunks_missing > 0 && !status.misses_only_new)

@@ -81,6 +81,8 @@ pub struct MemberReport {
     /// Whether it is behind the log and has applied nothing since the previous report. It then does not know
     /// which chunks it lacks.
     pub is_stalled: bool,
+    /// The number of entries that it should have applied by now, and has not.
+    pub entries_behind: u64,
     /// When it returned from an outage or restart, or lost a disk. Cleared once it has caught up.
     pub catches_up_since: Option<Instant>,
     /// Whether large packets do not pass between it and the current leader.

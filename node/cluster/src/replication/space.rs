@@ -45,7 +45,7 @@ use quorumfs_node_storage::{DiskState, DiskStatus};
 use quorumfs_planner::reports::{NodeSpace, QuorumSpace, Reports};
 use quorumfs_planner::space::{Claims, SpaceView};
 use quorumfs_planner::spread::Spread;
-use quorumfs_planner::thresholds::{AMPLE_BYTES, FULL_BYTES, RESUME_BYTES};
+use quorumfs_planner::thresholds::{AMPLE_BYTES, FULL_BYTES, RESUME_BYTES, spare_bytes};
 
 pub use self::demand::{Demand, Outlook, Waiter};
 use self::samples::{Sample, Samples};
@@ -390,13 +390,24 @@ impl SpaceMonitor {
         // Inline data must leave the log for the home store, however much space the other disks have.
         let is_only_home_full = measured.added_available_bytes >= RESUME_BYTES
             && self.context.content.home_free_bytes() < needed(before.has_log_space);
+        let disks = self.context.content.list();
+        let added = disks
+            .iter()
+            .filter(|disk| !disk.is_home && disk.state == DiskState::Active);
+        let spare_bytes = spare_bytes(
+            measured.added_available_bytes,
+            added.map(|disk| disk.capacity_bytes).sum(),
+        );
+        self.context
+            .consensus
+            .set_other_spare_bytes(spare_bytes.saturating_sub_unsigned(self.reserved_bytes()));
         let now = NodeSpace {
             accepted_before,
             capacity_bytes: space.capacity_bytes,
             has_content_space: available_bytes >= needed(before.has_content_space),
             has_log_space: self.context.consensus.has_room() && !is_only_home_full,
             has_metadata_reserve: self.context.consensus.has_metadata_reserve(),
-            has_lost_disk: omits_disk(space.capacity_bytes, &self.context.content.list()),
+            has_lost_disk: omits_disk(space.capacity_bytes, &disks),
             ..measured
         };
         if before.has_space() && !now.has_space() {

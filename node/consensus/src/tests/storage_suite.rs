@@ -10,7 +10,6 @@ use crate::fatal::FatalSignal;
 use crate::flusher::Flusher;
 use crate::log::LogStore;
 use crate::options::NoObserver;
-use crate::snapshot::SnapshotTraffic;
 use crate::state_machine::{Outlets, StateMachine};
 use crate::types::TypeConfig;
 use crate::wal::WalOptions;
@@ -66,7 +65,6 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, Guard> for OnDisk {
         let outlets = Outlets {
             effects,
             applied: Arc::default(),
-            traffic: SnapshotTraffic::new(1 << 30),
             log_only: false,
             observer: Arc::new(NoObserver),
         };

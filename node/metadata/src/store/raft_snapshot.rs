@@ -19,6 +19,7 @@ use bytes::Bytes;
 use quorumfs_blocks::disk::reserve::FLUSH_MARGIN_BYTES;
 use quorumfs_blocks::disk::within_quota;
 use quorumfs_proto::codec::DecodeError;
+use redb::ReadableTableMetadata as _;
 
 use super::database::Database;
 use super::files::{INSTALLATION, remove_leftover, require_space, sync_directory_of, sync_file};
@@ -106,6 +107,14 @@ impl RaftSnapshot {
     /// Returns the log position of the snapshot.
     pub fn position(&self) -> &Position {
         &self.position
+    }
+
+    /// Returns the number of rows, without reading them.
+    pub fn row_count(&self) -> Result<u64, StorageFault> {
+        let counts = Table::ALL
+            .into_iter()
+            .map(|table| Ok(self.base.table(table).len()?));
+        self.base.database().guarded(|| counts.sum())
     }
 
     /// Returns all rows, sorted by table and key, up to the first corrupt one.

@@ -224,6 +224,17 @@ fn a_full_node_is_not_healing() {
 }
 
 #[test]
+fn a_lagging_node_shows_its_backlog() {
+    let mut facts = facts("ppp");
+    report_of(&mut facts.members[1]).entries_behind = 3;
+    report_of(&mut facts.members[2]).entries_behind = 1400;
+    assert_eq!(
+        health_of(facts).notices,
+        ["node 3 is catching up, with 1400 log entries to go"]
+    );
+}
+
+#[test]
 fn a_lost_disk_is_named() {
     let mut facts = facts("ppp");
     let lost = DiskStatus {

@@ -1,6 +1,7 @@
 //! Complete nodes in one process, with real connections: elections, proposals, crashes, restarts, snapshots
 //! and membership.
 
+mod catch_up;
 mod node;
 mod slow;
 mod transfer;

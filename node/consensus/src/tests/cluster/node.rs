@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use quorumfs_proto::{Addresses, ClusterId, NodeId};
 use quorumfs_wire as wire;
@@ -39,8 +40,9 @@ pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// A service that counts the append streams opened to it.
-struct Service(Member, Consensus, Arc<AtomicU64>);
+/// A service that counts the append streams opened to it, and delays each part of a snapshot by some
+/// milliseconds.
+struct Service(Member, Consensus, Arc<AtomicU64>, Arc<AtomicU64>);
 
 fn elsewhere<T>() -> Result<Response<T>, Status> {
     Err(Status::unimplemented("not part of this test"))
@@ -78,7 +80,17 @@ impl Peer for Service {
         &self,
         request: Request<Streaming<SnapshotPart>>,
     ) -> Result<Response<RaftMessage>, Status> {
-        let answer = self.1.install_snapshot(Box::pin(request.into_inner())).await;
+        let delay = Duration::from_millis(self.3.load(Ordering::Relaxed));
+        let parts = request
+            .into_inner()
+            .enumerate()
+            .then(move |(number, part)| async move {
+                if number > 0 && !delay.is_zero() {
+                    tokio::time::sleep(delay).await;
+                }
+                part
+            });
+        let answer = self.1.install_snapshot(Box::pin(parts)).await;
         answer.map(Response::new)
     }
 
@@ -194,6 +206,8 @@ pub struct TestNode {
     options: ConsensusOptions,
     running: Option<Running>,
     append_streams: Arc<AtomicU64>,
+    /// The time that each part of a snapshot takes to arrive, from the next transfer on.
+    pub part_delay_ms: Arc<AtomicU64>,
 }
 
 impl TestNode {
@@ -212,6 +226,7 @@ impl TestNode {
             options,
             running: None,
             append_streams: Arc::default(),
+            part_delay_ms: Arc::default(),
         }
     }
 
@@ -243,10 +258,11 @@ impl TestNode {
         let metadata_too = metadata.clone();
         let content_too = content.clone();
         let append_streams = self.append_streams.clone();
+        let part_delay_ms = self.part_delay_ms.clone();
         let started = runtime.spawn(async move {
             let consensus = Consensus::start(options, metadata_too, content_too, transport, sender).await?;
             let listener = TcpListener::bind(address).await.unwrap();
-            let service = PeerServer::new(Service(member, consensus.clone(), append_streams))
+            let service = PeerServer::new(Service(member, consensus.clone(), append_streams, part_delay_ms))
                 .max_decoding_message_size(quorumfs_proto::limits::MESSAGE_BYTES_MAX);
             tokio::spawn(
                 tonic::transport::Server::builder()
