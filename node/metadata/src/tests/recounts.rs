@@ -74,6 +74,62 @@ fn renames_elsewhere_do_not_prolong_a_recount() {
     assert!(!node.view().counts_for_quotas());
 }
 
+/// Returns a node with a chain of five directories, and a detached one that is destined for the first.
+fn chain_and_detached() -> (Node, [InodeNumber; 5], InodeNumber) {
+    let mut node = node_at(level::SUBTREES);
+    let mut parent = ROOT;
+    let chain = [(); 5].map(|()| {
+        parent = directory(&mut node, parent, "d");
+        parent
+    });
+    let detached = node.entry(Operation::CreateDetached {
+        parent: Target::Inode(chain[0]),
+        inode: new_inode(NewKind::Directory),
+    });
+    (node, chain, detached)
+}
+
+#[test]
+fn trees_that_look_current_are_recounted_wherever_they_go() {
+    let (mut node, [home, _, _, parent, moved], detached) = chain_and_detached();
+    // These files record the quota, and their directories never do.
+    node.operate(set_quota(home, limits(None, None))).unwrap();
+    for directory in [moved, detached] {
+        node.entry(create(directory, "file", NewKind::File));
+    }
+    node.operate(set_quota(home, None)).unwrap();
+    node.apply(LogBody::CountForQuotas { entries_max: 2 });
+    node.operate(rename((parent, "d"), (ROOT, "moved"))).unwrap();
+    count_all(&mut node, 1);
+    assert!(!node.view().has_quotas());
+}
+
+#[test]
+fn a_tree_that_is_removed_during_a_recount_is_counted() {
+    let (mut node, [home, _, parent, _, deepest], _) = chain_and_detached();
+    node.operate(set_quota(home, limits(None, None))).unwrap();
+    node.apply(LogBody::CountForQuotas { entries_max: 2 });
+    node.operate(Operation::Remove {
+        parent: Target::Inode(parent),
+        name: name("d"),
+    })
+    .unwrap();
+    count_all(&mut node, 1);
+    // A process inside could still move it back.
+    assert_eq!(node.view().inode(deepest).unwrap().quota_directory, home);
+}
+
+#[test]
+fn a_detached_tree_that_predates_its_quota_is_counted() {
+    let (mut node, [home, ..], detached) = chain_and_detached();
+    node.operate(set_quota(home, limits(None, None))).unwrap();
+    count_all(&mut node, 1);
+    node.entry(create(detached, "file", NewKind::File));
+    node.operate(link(detached, (home, "linked"))).unwrap();
+    count_all(&mut node, 1);
+    assert_eq!(node.view().quotas(home).unwrap()[0].used.inodes, 6);
+}
+
 /// Checks the boundary of every inode below `directory`, except for those in `linked`.
 fn check_tree(view: &View, directory: InodeNumber, around: InodeNumber, linked: &BTreeSet<InodeNumber>) {
     let expected = if view.summary.is_boundary(directory) {
