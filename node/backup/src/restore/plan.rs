@@ -111,7 +111,7 @@ pub(super) struct Plan<'a> {
     /// The drafts that other restores have left.
     pub(super) drafts: Vec<Vec<u8>>,
     pub(super) skipped: Vec<Vec<u8>>,
-    pub(super) origins: Origins,
+    pub(super) origins: Origins<'a>,
     pub(super) needed_bytes: u64,
     pub(super) written_bytes: u64,
     pub(super) deleted: u64,
@@ -146,7 +146,7 @@ impl<'a> Plan<'a> {
             extras: BTreeMap::new(),
             drafts: Vec::new(),
             skipped: Vec::new(),
-            origins: Origins::default(),
+            origins: Origins::new(source),
             needed_bytes: 0,
             written_bytes: 0,
             deleted: 0,

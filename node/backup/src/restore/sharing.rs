@@ -10,14 +10,11 @@ use anyhow::Context as _;
 use quorumfs_local::tree::{Directory, split};
 use quorumfs_proto::{FileKind, Timestamp};
 
-use super::source::MISSING;
+use super::source::{MISSING, Source};
 use super::target::Target;
 use crate::digest::Digest;
 use crate::manifest::Record;
 use crate::metadata::mtime_of;
-
-/// A mount copies a range of up to this size instead of sharing it.
-const UNSHARED_BYTES_MAX: u64 = 32 << 10;
 
 /// A file in the target that has the right data.
 #[derive(Clone)]
@@ -48,8 +45,8 @@ fn link_key(record: &Record) -> LinkKey {
 }
 
 /// The files from which others get their inode or their data.
-#[derive(Default)]
-pub(super) struct Origins {
+pub(super) struct Origins<'a> {
+    source: &'a Source<'a>,
     links: HashMap<LinkKey, Origin>,
     data: HashMap<Digest, Origin>,
     /// For each inode of the target with several names, and its counterpart in the backup, how many of these
@@ -57,7 +54,16 @@ pub(super) struct Origins {
     replaced_names: HashMap<(u64, LinkKey), u64>,
 }
 
-impl Origins {
+impl<'a> Origins<'a> {
+    pub(super) fn new(source: &'a Source<'a>) -> Origins<'a> {
+        Origins {
+            source,
+            links: HashMap::new(),
+            data: HashMap::new(),
+            replaced_names: HashMap::new(),
+        }
+    }
+
     pub(super) fn link_for(&self, record: &Record) -> Option<&Origin> {
         self.links
             .get(&link_key(record))
@@ -94,19 +100,15 @@ impl Origins {
     }
 
     pub(super) fn add_data(&mut self, record: &Record, path: &[u8], found: &fs::Metadata) {
-        if let Some(digest) = shared_digest(record) {
+        if let Some(digest) = self.source.shared_digest(record) {
             self.data.insert(digest, Origin::new(path, found));
         }
     }
-}
 
-/// Whether other entries may get their inode or their data from the copy of `record`.
-pub(super) fn may_be_origin(record: &Record) -> bool {
-    record.version.is_linked || shared_digest(record).is_some()
-}
-
-fn shared_digest(record: &Record) -> Option<Digest> {
-    record.digest.filter(|_| record.version.size > UNSHARED_BYTES_MAX)
+    /// Whether other entries may get their inode or their data from the copy of `record`.
+    pub(super) fn needs(&self, record: &Record) -> bool {
+        record.version.is_linked || self.source.shared_digest(record).is_some()
+    }
 }
 
 /// Adds up the space that the plan needs.
@@ -130,6 +132,7 @@ impl Space {
         record: &Record,
         saved: Option<&Directory>,
         old: Option<&fs::Metadata>,
+        source: &Source,
         target: &Target,
     ) -> anyhow::Result<()> {
         if record.version.kind != FileKind::File {
@@ -144,7 +147,10 @@ impl Space {
             self.freed_bytes += stored(old);
             self.freed_bytes_max = self.freed_bytes_max.max(stored(old));
         }
-        match shared_digest(record).filter(|_| target.storage.shares_data()) {
+        match source
+            .shared_digest(record)
+            .filter(|_| target.storage.shares_data())
+        {
             Some(digest) => drop(self.shared.insert(digest, stored(&found))),
             None if record.version.is_linked && !self.linked.insert(record.version.inode) => {}
             None => self.other_bytes += stored(&found),

@@ -1,9 +1,9 @@
 //! The entries of a generation that a restore has selected, grouped by directory.
 //!
 //! They come from the manifest. If that is absent or corrupt, a temporary one is made from the tree and the
-//! side file. Memory holds an offset for each entry, and the path of each directory.
+//! side file. Memory holds an offset and two hashes for each entry, and the path of each directory.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufRead as _, BufReader, BufWriter, Write as _};
@@ -18,12 +18,15 @@ use quorumfs_local::tree::{Directory, Entry, split};
 use quorumfs_proto::FileKind;
 
 use crate::description::{Description, FILES, IN_FLIGHT, MANIFEST};
+use crate::digest::Digest;
 use crate::generations::{Generation, generations};
 use crate::local::{below, child, kind_of, shown};
 use crate::manifest::{Backup, Record, UNKNOWN};
 use crate::omissions::{overlaps, rest_of};
 use crate::{metadata, records, side_file};
 
+/// A mount copies a range of up to this size instead of sharing it.
+const UNSHARED_BYTES_MAX: u64 = 32 << 10;
 pub(super) const MISSING: &str = "it is missing from the backup; try another generation";
 
 /// The offsets of the records of one directory.
@@ -50,8 +53,10 @@ pub(super) struct Source<'a> {
     records: File,
     /// The directories that are not selected, and may be ancestors of the target.
     others: HashMap<Vec<u8>, u64>,
-    /// The hashes of all listed paths.
-    paths: HashSet<u64>,
+    /// The hashes of all listed paths, sorted once all are listed.
+    paths: Vec<u64>,
+    /// Likewise, the beginnings of the files' digests.
+    digests: Vec<u64>,
     hasher: RandomState,
     side: SideFile,
 }
@@ -74,7 +79,8 @@ impl<'a> Source<'a> {
                 faults: 0,
                 records,
                 others: HashMap::new(),
-                paths: HashSet::new(),
+                paths: Vec::new(),
+                digests: Vec::new(),
                 hasher: RandomState::new(),
                 side: SideFile::default(),
             })
@@ -129,7 +135,24 @@ impl<'a> Source<'a> {
 
     /// Whether `path` is a selected entry.
     pub(super) fn contains(&self, path: &[u8]) -> bool {
-        self.paths.contains(&self.hasher.hash_one(path))
+        self.paths.binary_search(&self.hasher.hash_one(path)).is_ok()
+    }
+
+    /// Returns the digest of `record` if another selected file may have it too, and can share its data. Only
+    /// these digests are worth remembering.
+    pub(super) fn shared_digest(&self, record: &Record) -> Option<Digest> {
+        let digest = record
+            .digest
+            .filter(|_| record.version.size > UNSHARED_BYTES_MAX)?;
+        let first = self
+            .digests
+            .partition_point(|other| *other < beginning_of(&digest));
+        (self.digests.get(first + 1) == Some(&beginning_of(&digest))).then_some(digest)
+    }
+
+    fn sort(&mut self) {
+        self.paths.sort_unstable();
+        self.digests.sort_unstable();
     }
 
     pub(super) fn is_directory(&self) -> bool {
@@ -156,7 +179,8 @@ impl<'a> Source<'a> {
             }
             return;
         }
-        self.paths.insert(self.hasher.hash_one(&record.path[..]));
+        self.paths.push(self.hasher.hash_one(&record.path[..]));
+        self.digests.extend(record.digest.as_ref().map(beginning_of));
         if is_directory {
             self.listings.entry(record.path).or_default().own = Some(offset);
         } else {
@@ -167,11 +191,14 @@ impl<'a> Source<'a> {
 
     /// Returns the number of records.
     fn read_manifest(&mut self, path: &Path) -> io::Result<u64> {
-        records::read_all(path)?.try_fold(0, |count, next| {
+        let mut count = 0;
+        for next in records::read_all(path)? {
             let (offset, record) = next?;
             self.add(offset, record);
-            Ok(count + 1)
-        })
+            count += 1;
+        }
+        self.sort();
+        Ok(count)
     }
 
     fn has_all_parents(&self) -> bool {
@@ -213,6 +240,7 @@ impl<'a> Source<'a> {
             end += encoded.len() as u64;
         }
         out.flush().context("cannot write a temporary file")?;
+        self.sort();
         for (_, record) in backup.records() {
             if rest_of(&record.path, &self.top).is_some() && !self.contains(&record.path) {
                 self.fault(&record.path, MISSING);
@@ -278,6 +306,10 @@ impl<'a> Source<'a> {
         self.faults += 1;
         complain!("{}: {reason}", shown(path));
     }
+}
+
+fn beginning_of(digest: &Digest) -> u64 {
+    u64::from_le_bytes(digest.as_chunks().0[0])
 }
 
 fn is_special(kind: FileKind) -> bool {

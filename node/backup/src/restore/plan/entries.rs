@@ -117,7 +117,7 @@ impl Plan<'_> {
             let old = live.filter(|_| item.state == Planned(Replace));
             let old = old.and_then(|live| live.find(name).ok()?).map(|(_, old)| old);
             match (
-                space.add(&record, saved.as_ref(), old.as_ref(), self.target),
+                space.add(&record, saved.as_ref(), old.as_ref(), self.source, self.target),
                 &old,
             ) {
                 (Ok(()), Some(old)) => self.origins.add_replaced(&record, old),

@@ -20,7 +20,7 @@ use crate::restore::plan::Action::{Add, Replace};
 use crate::restore::plan::Outcome::{Added, Replaced};
 use crate::restore::plan::State::{Done, Planned};
 use crate::restore::plan::{HAS_ENTRIES, Item, State};
-use crate::restore::sharing::{Origin, may_be_origin};
+use crate::restore::sharing::Origin;
 use crate::restore::source::MISSING;
 use crate::{digest, metadata};
 
@@ -47,7 +47,10 @@ impl Writer<'_, '_> {
         // On a mount, each status costs a request.
         let is_plain = self.target.storage.stores_any_status() && record.details.xattrs.is_empty();
         let is_stored = is_plain || self.check_stored(&record.details, &entry)?;
-        let found = may_be_origin(record)
+        let found = self
+            .plan
+            .origins
+            .needs(record)
             .then(|| entry.file().metadata())
             .transpose()?;
         entry.close()?;
