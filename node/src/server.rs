@@ -2,7 +2,8 @@
 //!
 //! The gRPC and HTTP services start before the node knows its cluster. They serve `Hello`, `Discover` and
 //! `/status` immediately, and reject other requests with the reason. Once the cluster is known, the node
-//! opens its stores, starts Raft, and sets [`Node::parts`].
+//! opens the stores in its data directory, starts Raft, and sets [`Node::parts`]. Its added disks come into
+//! service later.
 
 mod abandoned_uploads;
 mod assembly;

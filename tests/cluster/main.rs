@@ -81,6 +81,7 @@ mod disks {
     mod hard_disk;
     mod idle;
     mod layout;
+    mod opening;
     pub(crate) mod several;
 }
 

@@ -160,6 +160,7 @@ fn removal_waits_for_missing_disk() {
     let disk = machine_of(&cluster, 1).add_volume(&path, 64 << 30);
     cluster.start_node(1);
     cluster.wait_ready();
+    cluster.wait_at_rest();
     let files = some_files(&cluster);
     cluster.kill(1);
     disk.set_mounted(false);

@@ -455,7 +455,7 @@ impl<'a> Cluster<'a> {
     fn is_whole(&self, slot: usize, goal: Option<u64>) -> Result<(), String> {
         let status = self.status(slot)?;
         let recovery = self.recovery_status(slot)?;
-        let as_it_should = recovery.missing_chunks == 0 && recovery.excess_chunks == 0;
+        let as_it_should = recovery.counted && recovery.missing_chunks == 0 && recovery.excess_chunks == 0;
         match status.applied_index >= goal && as_it_should {
             true => Ok(()),
             false => Err(format!(

@@ -81,6 +81,8 @@ pub struct MemberView {
 /// `GET /recovery/status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub struct RecoveryStatus {
+    /// Whether the other numbers are complete.
+    pub counted: bool,
     /// Referenced chunks that this node lacks.
     pub missing_chunks: u64,
     /// The number of chunks on this node.

@@ -20,6 +20,12 @@ pub enum ContentError {
         /// The requested chunk.
         id: ChunkId,
     },
+    /// It is not known yet whether this node has a replica.
+    #[error("chunk {id} may be on a disk that is still opening")]
+    Opening {
+        /// The requested chunk.
+        id: ChunkId,
+    },
     /// This node's replica does not match its checksums; another node's may.
     #[error("chunk {id} is corrupt on this node: {what}")]
     Corrupt {

@@ -12,8 +12,8 @@
 //!
 //! - `NOT_FOUND`: no file references the chunk, or every member denies having it. The client queries the
 //!   extents again once most of the nodes that it asked agree.
-//! - `UNAVAILABLE`: this node cannot reach a majority of the voters, or a member in maintenance. The client
-//!   retries without a limit.
+//! - `UNAVAILABLE`: this node cannot reach a majority of the voters, or a member in maintenance, or the chunk
+//!   may be on a disk that is still opening. The client retries without a limit.
 //! - `CORRUPT`: a replica is corrupt or, with `holders_unreachable`, some members cannot be reached. The
 //!   client retries for 5 s, and then fails with EIO.
 
@@ -159,6 +159,13 @@ impl ReadPath {
         self.context.peers.note_foreground_work(length as usize);
         let mut responded = Vec::new();
         let result = self.read_anywhere(id, offset, length, &mut responded).await;
+        let is_opening = |(_, error): &&(NodeId, FetchError)| matches!(error, FetchError::Opening { .. });
+        if result.is_err()
+            && let Some((_, error)) = responded.iter().find(is_opening)
+            && self.is_referenced(id)
+        {
+            return get_error(ChunkStatus::Unavailable, error.to_string());
+        }
         // With a table, most members lack any given chunk, and clients take a majority of `NotFound` for a
         // deleted chunk.
         if matches!(result, Err(ContentError::NotFound { .. }))
@@ -214,8 +221,8 @@ impl ReadPath {
         self.read_anywhere(id, offset, length, &mut Vec::new()).await
     }
 
-    /// Reads a range from this node or a peer, and adds the peers that report a missing or corrupt replica to
-    /// `responded`.
+    /// Reads a range from this node or a peer, and adds the peers that report a missing or corrupt replica,
+    /// or an opening disk, to `responded`.
     async fn read_anywhere(
         &self,
         id: ChunkId,
@@ -228,7 +235,7 @@ impl ReadPath {
             Err(reason) => reason,
         };
         match &reason {
-            ContentError::NotFound { .. } => {}
+            ContentError::NotFound { .. } | ContentError::Opening { .. } => {}
             bad if bad.is_corruption() => self.repair.report_corrupt(id, reason.to_string()).await,
             // The replica is not known to be corrupt, so keep it and read from a peer.
             ContentError::Io { .. } => {
@@ -253,6 +260,7 @@ impl ReadPath {
                 let recovery = self.recovery.clone();
                 drop(quorumfs_runtime::blocking(move || recovery.request_fetch(id)));
             }
+            None if matches!(reason, ContentError::Opening { .. }) => {}
             // A node that was behind has searched only briefly, which proves nothing.
             None if was_referenced && self.is_referenced(id) => {
                 warn!(chunk = %id, %reason, "no reachable node holds a requested chunk")
@@ -313,7 +321,7 @@ impl ReadPath {
                     Ok(Some((node, Err(error)))) => {
                         pending.retain(|member| member.id != node);
                         debug!(chunk = %id, %error, "a peer could not serve a chunk");
-                        if matches!(error, FetchError::NotFound { .. } | FetchError::Corrupt { .. }) {
+                        if !matches!(error, FetchError::Refused { .. } | FetchError::Unreachable { .. }) {
                             responded.push((node, error));
                         }
                         true

@@ -195,8 +195,11 @@ impl Rebalancer {
         let Some(table) = self.context.metadata.layout() else {
             return;
         };
-        let presence = |report: &MemberReport| Presence {
-            capacity_bytes: report.usable_bytes,
+        let presence = |slot: &Slot, report: &MemberReport| Presence {
+            capacity_bytes: match table.members.get(slot) {
+                Some(record) if report.space.awaits_disk => record.capacity_bytes,
+                _ => report.usable_bytes,
+            },
             participates: report.participates(),
             has_lost_disk: report.unwritable_disks() > 0,
             drains_disk: report
@@ -206,7 +209,7 @@ impl Rebalancer {
         };
         let members = reports
             .iter()
-            .map(|(slot, report)| (*slot, report.as_deref().map(presence)))
+            .map(|(slot, report)| (*slot, report.as_deref().map(|report| presence(slot, report))))
             .collect();
         self.absences.lock().observe(&table, &members, led);
     }

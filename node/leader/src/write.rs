@@ -594,7 +594,18 @@ impl WritePath {
         }
         // Background work never waits: it must not cause snapshots to be deleted, and space may return only
         // after it has ended.
-        if self.context.view().only_makes_content(session) || reserved_bytes > self.space.cluster_bytes().0 {
+        if self.context.view().only_makes_content(session) {
+            return false;
+        }
+        // Nothing is freed or refused for lack of space that an opening disk may have.
+        while self.context.consensus.is_leader() && self.space.awaits_disk() {
+            self.waiting.advance();
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if fits() {
+                return true;
+            }
+        }
+        if reserved_bytes > self.space.cluster_bytes().0 {
             return false;
         }
         let mut waiter = self.space.demand.enter(reserved_bytes, free_bytes());

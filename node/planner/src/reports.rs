@@ -34,8 +34,10 @@ pub struct NodeSpace {
     pub has_log_space: bool,
     /// Whether the node accepts the log entries of restores.
     pub has_metadata_reserve: bool,
-    /// Whether these figures omit a disk that is missing or has failed.
+    /// Whether these figures omit a disk that the administrator has not given up.
     pub has_lost_disk: bool,
+    /// Whether later figures will include such a disk, because it is opening or has just been opened.
+    pub awaits_disk: bool,
 }
 
 impl NodeSpace {

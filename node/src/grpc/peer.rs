@@ -426,6 +426,7 @@ impl Peer for PeerService {
                     || content.list().iter().any(|disk| disk.state.is_lost()) || content.contains(id);
                 wire::GetChunkResponse {
                     is_busy,
+                    is_opening: matches!(range, Err(ContentError::Opening { .. })),
                     holders_unreachable: range.is_err() && may_have_it(),
                     ..get_response(range)
                 }

@@ -50,7 +50,7 @@ pub async fn open_directory(config: &Config) -> anyhow::Result<DataDirectory> {
     Ok(directory)
 }
 
-/// Opens the node's further disks, and starts to watch them.
+/// Begins to open the node's further disks in the background, and starts to watch them.
 pub async fn open_disks(
     config: &Config,
     node: &Arc<Node>,

@@ -14,7 +14,7 @@ use quorumfs_api::health::{ClusterHealth, ClusterState};
 use quorumfs_api::membership::RebalanceProgress;
 use quorumfs_consensus::VoterSets;
 use quorumfs_node_cluster::replication::report::{MemberReport, MemberState};
-use quorumfs_node_storage::DiskStatus;
+use quorumfs_node_storage::{DiskState, DiskStatus};
 use quorumfs_proto::NodeId;
 use quorumfs_proto::layout::Slot;
 
@@ -218,6 +218,9 @@ impl Facts {
                     "{nodes}, but too few of them can write to their disks. Applications wait until enough can"
                 )
             }
+            Some(Obstacle::Full(_)) if reports(&self.members).any(|report| report.space.awaits_disk) => {
+                format!("{nodes}, but disks are still opening. Writes wait for their space")
+            }
             Some(Obstacle::Full(_)) => {
                 format!("{nodes}, but the disks are full. Files can only be read, restored and deleted")
             }
@@ -326,7 +329,8 @@ impl Facts {
         let certificates = said.ending_certificates.iter().zip(&said.certificate_ends);
         problems.extend(certificates.map(|(text, end)| Finding::CertificateExpiring(slot, text, end)));
         problems.extend(report.disks.iter().flat_map(|disk| disk_problems(slot, disk)));
-        problems.extend((!report.space.has_space()).then_some(Finding::NodeFull(slot, report)));
+        let is_full = !report.space.has_space() && !report.space.awaits_disk;
+        problems.extend(is_full.then_some(Finding::NodeFull(slot, report)));
         problems
     }
 
@@ -417,7 +421,9 @@ impl Facts {
 }
 
 fn disk_problems(slot: Slot, disk: &DiskStatus) -> impl Iterator<Item = Finding<'_>> {
-    let state = if disk.state.is_unwritable() {
+    let state = if disk.state == DiskState::Opening {
+        Some(Finding::DiskOpening(slot, disk))
+    } else if disk.state.is_unwritable() {
         Some(Finding::DiskLost(slot, disk))
     } else if disk.is_silent {
         Some(Finding::DiskSilent(slot, disk))

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use quorumfs_api::nodes::{DiskSummary, NodeSummary, NodeView};
 use quorumfs_node_cluster::replication::report::{MemberReport, MemberState};
+use quorumfs_node_storage::DiskState;
 use quorumfs_wire as wire;
 
 /// Returns the reports of the reachable members.
@@ -99,7 +100,11 @@ pub fn disk_summary(disk: wire::MemberDisk) -> DiskSummary {
     DiskSummary {
         path: disk.path,
         home: disk.home,
-        state: disk.state,
+        state: if disk.is_opening {
+            DiskState::Opening.name().into()
+        } else {
+            disk.state
+        },
         problem: disk.problem,
         capacity_bytes: disk.capacity_bytes,
         available_bytes: disk.available_bytes,

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - A disk is in the disk list before it accepts a chunk. A listed directory without a marker is initialized
 //!   only on request.
+//! - A disk counts as opening only while a task waits for it, which gives up when it makes no progress.
 //! - No two open stores share a filesystem, because its space would count twice.
 //! - No lock is held during I/O on a disk other than the home disk.
 //! - Nothing here deletes a file on a disk, so a forgotten disk can be added again with its chunks.
@@ -64,9 +65,9 @@ pub struct DiskManager {
 }
 
 impl DiskManager {
-    /// Opens the disks of the disk list, and adds the new ones among `configured`. Waits while they make
-    /// progress, so that recovery does not fetch their chunks. A disk that cannot be opened is reported by
-    /// [`Disks::list`].
+    /// Begins to open the disks of the disk list, and to add the new ones among `configured`. It touches none
+    /// of them itself: each [is opening](Disks::is_opening) until it is in service, or [`Disks::list`] says
+    /// why not.
     ///
     /// # Errors
     /// The disk list cannot be read.
@@ -89,20 +90,20 @@ impl DiskManager {
         }
         let mut new = manager.configured.clone();
         new.retain(|path| !list.disks.contains(path) && !list.forgotten.contains(path));
-        // The listed disks go first, so that a new directory cannot take the filesystem of one of them.
-        for paths in [Vec::from_iter(list.disks), new] {
-            let mut opening = Vec::new();
-            for path in paths {
-                manager
-                    .disks
-                    .absent
-                    .lock()
-                    .insert(path.clone(), (DiskState::Missing, String::new()));
-                opening.push(manager.clone().open_disk(path, None));
-            }
-            join_all(opening).await;
+        for path in list.disks.iter().chain(&new) {
+            let untried = (DiskState::Missing, String::new());
+            manager.disks.absent.lock().insert(path.clone(), untried);
+            manager.disks.begin_opening(path);
         }
+        quorumfs_runtime::spawn(manager.clone().open_all(Vec::from_iter(list.disks), new));
         Ok(manager)
+    }
+
+    /// Opens the `listed` disks first, so that a `new` directory cannot take the filesystem of one of them.
+    async fn open_all(self: Arc<Self>, listed: Vec<PathBuf>, new: Vec<PathBuf>) {
+        for paths in [listed, new] {
+            join_all(paths.into_iter().map(|path| self.clone().open_disk(path, None))).await;
+        }
     }
 
     fn load(&self) -> anyhow::Result<DiskList> {
@@ -162,6 +163,7 @@ impl DiskManager {
     /// Adds the disk at `path`, reopens a failed or read-only one, or cancels its drain. `force` permits the
     /// root filesystem.
     pub async fn add(self: &Arc<Self>, path: PathBuf, force: bool) -> Result<(), DiskError> {
+        self.disks.opened().await;
         let is_open = self.change(&path, |manager, list, path| {
             let Some(store) = manager.store_at(path) else {
                 return Ok(false);
@@ -188,6 +190,7 @@ impl DiskManager {
 
     /// Starts to move the chunks of a disk to the node's other disks. Fails if they do not fit.
     pub async fn drain(self: &Arc<Self>, path: PathBuf) -> Result<(), DiskError> {
+        self.disks.opened().await;
         self.change(&path, |manager, list, path| {
             let shown = path.display();
             manager.state_of(path)?;
@@ -217,8 +220,11 @@ impl DiskManager {
 
     /// Stops using a disk. Unless `force` is set, the disk must be drained, missing or failed.
     pub async fn forget(self: &Arc<Self>, path: PathBuf, force: bool) -> Result<(), DiskError> {
+        if !force {
+            self.disks.opened().await;
+        }
         self.change(&path, move |manager, list, path| {
-            if matches!(manager.state_of(path)?, DiskState::Active | DiskState::ReadOnly | DiskState::Draining) && !force {
+            if !matches!(manager.state_of(path)?, DiskState::Drained | DiskState::Missing | DiskState::Failed) && !force {
                 return Err(DiskError::Refused(format!(
                     "{} is not drained; run `quorumfs disk drain` and wait for it, or pass --force to give up its replicas",
                     path.display()
@@ -306,6 +312,7 @@ impl DiskManager {
         }
         if let Some(path) = forgotten {
             self.disks.absent.lock().remove(path);
+            self.disks.end_opening(path);
         }
     }
 
@@ -339,6 +346,7 @@ impl DiskManager {
             }
             usage.opening.insert(path.clone(), attempt.clone());
         }
+        scopeguard::defer! { self.disks.end_opening(&path); }
         let manager = self.clone();
         let at = path.clone();
         let running = attempt.clone();
@@ -356,6 +364,10 @@ impl DiskManager {
         while silence.tick(true, attempt.steps.load(Ordering::Relaxed)) <= OPEN_SILENCE_S {
             if let Ok(result) = timeout(TICK, &mut opening).await {
                 return result.map_err(refused)?;
+            }
+            // A disk that was missing or has failed is back once its segments are being read.
+            if attempt.steps.load(Ordering::Relaxed) > 0 {
+                self.disks.begin_opening(&path);
             }
         }
         let error = DiskError::Refused(format!(

@@ -69,7 +69,8 @@ impl Mover {
         }: &mut Progress,
     ) -> StepResult {
         let current = *self.disks.generation().borrow();
-        if self.disks.is_single() {
+        // An opening disk may have the space that a drain needs.
+        if self.disks.is_single() || self.disks.is_opening() {
             return Ok(Step::Idle);
         }
         if searched.replace(current) != Some(current) {

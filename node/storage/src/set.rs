@@ -3,6 +3,8 @@
 //! Invariants:
 //! - A chunk is held if a store that is in service holds it. A lookup never misses a chunk because it is
 //!   moving.
+//! - While a disk [is opening](Disks::is_opening), a chunk that is not held may be on it, so no read reports
+//!   a chunk as not found. The generation increases after each opening, however it ends.
 //! - A chunk may be in several stores. Discards go to all of them, and only [`Disks::drop_moved`] removes a
 //!   single copy.
 //! - Methods that are not documented as blocking do no I/O on the caller's thread.
@@ -60,6 +62,8 @@ pub struct Disks {
     stores: RwLock<Vec<Arc<Store>>>,
     /// The disks without an open store, each with its problem. Locked after `stores`.
     pub(super) absent: Mutex<BTreeMap<PathBuf, (DiskState, String)>>,
+    /// Those of `absent` that are being opened. Locked after it.
+    opening: watch::Sender<BTreeSet<PathBuf>>,
     pub(super) duplicates: Arc<Duplicates>,
     /// Keeps discards from removing the copy on which [`Disks::drop_moved`] relies.
     discarding: Mutex<()>,
@@ -84,6 +88,7 @@ impl Disks {
             stores: RwLock::new(vec![home.clone()]),
             home,
             absent: Mutex::default(),
+            opening: watch::Sender::default(),
             duplicates: Arc::default(),
             discarding: Mutex::default(),
             errors: Mutex::default(),
@@ -126,9 +131,36 @@ impl Disks {
     pub(super) fn attach(&self, store: Arc<Store>) {
         let mut stores = self.stores.write();
         self.absent.lock().remove(&store.path);
+        self.opening.send_if_modified(|paths| paths.remove(&store.path));
         stores.push(store);
         drop(stores);
         self.home.next_generation();
+    }
+
+    /// Marks the disk at `path` as opening, if it is absent.
+    pub(super) fn begin_opening(&self, path: &Path) {
+        let absent = self.absent.lock();
+        self.opening
+            .send_if_modified(|paths| absent.contains_key(path) && paths.insert(path.into()));
+    }
+
+    /// Ends the opening of a disk that was not attached.
+    pub(super) fn end_opening(&self, path: &Path) {
+        if self.opening.send_if_modified(|paths| paths.remove(path)) {
+            self.home.next_generation();
+        }
+    }
+
+    /// Whether the chunks and the space of some disk are not known yet. Call it before the lookups whose
+    /// misses are to count.
+    pub fn is_opening(&self) -> bool {
+        !self.opening.borrow().is_empty()
+    }
+
+    /// Waits until no disk is opening.
+    pub async fn opened(&self) {
+        // The sender lives as long as `self`.
+        let _ = self.opening.subscribe().wait_for(BTreeSet::is_empty).await;
     }
 
     /// Removes and returns the stores that were taken out. Their disks are listed as failed.
@@ -196,7 +228,7 @@ impl Disks {
         self.sum(|content| content.counts().0 + content.quarantined_count() as u64) > 0 || self.lacks_disk()
     }
 
-    /// Whether a disk is missing or has failed.
+    /// Whether a disk is opening, is missing or has failed.
     pub fn lacks_disk(&self) -> bool {
         let stores = self.stores.read();
         !stores.iter().all(|store| store.is_in_service()) || !self.absent.lock().is_empty()
@@ -327,12 +359,16 @@ impl Disks {
         length: u32,
     ) -> Result<ChunkRange, ContentError> {
         loop {
+            let was_opening = self.is_opening();
             let store = self.store_of(id);
             if let Some(range) = store.read_cached(id, offset, length) {
                 return Ok(range);
             }
             match store.read(move |content| content.read(id, offset, length)).await {
                 Err(error) if self.must_look_again(id, &store, &error) => {}
+                Err(ContentError::NotFound { .. }) if was_opening => {
+                    return Err(ContentError::Opening { id });
+                }
                 result => return result,
             }
         }
@@ -341,9 +377,13 @@ impl Disks {
     /// Reads all of `id` from its disk and checks it. Returns digest and length. Blocking.
     pub fn verify(&self, id: ChunkId) -> Result<(Sha256, u32), ContentError> {
         loop {
+            let was_opening = self.is_opening();
             let store = self.store_of(id);
             match store.inspect(move |content| content.verify(id)) {
                 Err(error) if self.must_look_again(id, &store, &error) => {}
+                Err(ContentError::NotFound { .. }) if was_opening => {
+                    return Err(ContentError::Opening { id });
+                }
                 result => return result,
             }
         }
@@ -566,7 +606,9 @@ impl Disks {
             all.available_bytes += space.available_bytes;
             all.space_bytes += store.free_bytes();
         }
-        all.space_bytes = all.space_bytes.saturating_sub(draining_bytes);
+        // Writes wait for an opening disk before they leave the log and the metadata without space.
+        let kept_bytes = u64::from(self.is_opening()) * self.home.headroom_bytes() / 2;
+        all.space_bytes = all.space_bytes.saturating_sub(draining_bytes + kept_bytes);
         all
     }
 
@@ -577,14 +619,17 @@ impl Disks {
 
     /// Returns the status of each disk: home first, and the others by path.
     pub fn list(&self) -> Vec<DiskStatus> {
+        let opening = self.opening.borrow().clone();
         let stores = self.stores.read();
         let mut list = Vec::from_iter(stores.iter().map(|store| status_of(store)));
         let absent = self.absent.lock();
-        list.extend(
-            absent
-                .iter()
-                .map(|(path, (state, problem))| lost(path, *state, problem.clone())),
-        );
+        for (path, (state, problem)) in absent.iter() {
+            list.push(if opening.contains(path) {
+                absent_status(path, DiskState::Opening, None)
+            } else {
+                absent_status(path, *state, Some(problem.clone()))
+            });
+        }
         list[1..].sort_by(|one, other| one.path.cmp(&other.path));
         let errors = self.errors.lock();
         list.iter_mut().for_each(|disk| errors.describe(disk));
@@ -632,7 +677,7 @@ fn status_of(store: &Store) -> DiskStatus {
         let problem = format!(
             "{reason}; repair or replace the disk and run `quorumfs disk add`, or run `quorumfs disk forget`"
         );
-        return lost(&store.path, DiskState::Failed, problem);
+        return absent_status(&store.path, DiskState::Failed, Some(problem));
     }
     let is_draining = store.is_draining();
     let free_bytes = store.free_bytes();
@@ -664,11 +709,11 @@ fn status_of(store: &Store) -> DiskStatus {
     }
 }
 
-fn lost(path: &Path, state: DiskState, problem: String) -> DiskStatus {
+fn absent_status(path: &Path, state: DiskState, problem: Option<String>) -> DiskStatus {
     DiskStatus {
         path: path.to_path_buf(),
         state,
-        problem: Some(problem),
+        problem,
         ..DiskStatus::default()
     }
 }

@@ -8,6 +8,8 @@ pub(super) const MANY_ERRORS: u64 = 16;
 /// The state of a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DiskState {
+    /// The node is reading the disk's index, so its chunks and its space are unknown.
+    Opening,
     /// The disk serves and accepts chunks.
     #[default]
     Active,
@@ -28,6 +30,7 @@ impl DiskState {
     /// Returns the name that the REST API uses.
     pub fn name(self) -> &'static str {
         match self {
+            DiskState::Opening => "opening",
             DiskState::Active => "active",
             DiskState::ReadOnly => "read-only",
             DiskState::Draining => "draining",
@@ -37,7 +40,7 @@ impl DiskState {
         }
     }
 
-    /// Returns the state with this [name](DiskState::name).
+    /// Returns the state with this [name](DiskState::name). `Opening` is never sent by its name.
     pub fn named(name: &str) -> Option<DiskState> {
         use DiskState::{Active, Drained, Draining, Failed, Missing, ReadOnly};
         [Active, ReadOnly, Draining, Drained, Missing, Failed]
@@ -45,9 +48,9 @@ impl DiskState {
             .find(|state| state.name() == name)
     }
 
-    /// Whether the node has lost the disk's space, although no administrator has given it up.
+    /// Whether the node lacks the disk's space, although no administrator has given it up.
     pub fn is_unwritable(self) -> bool {
-        self.is_lost() || self == DiskState::ReadOnly
+        self.is_lost() || matches!(self, DiskState::ReadOnly | DiskState::Opening)
     }
 
     /// Whether the node has lost the disk's chunks.

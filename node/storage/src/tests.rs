@@ -15,7 +15,7 @@ use super::records::MARKER_FILE;
 use super::set::SMALL_BYTES;
 use super::store::DISCARD_TICKS;
 use super::watchdog::{HUNG_TICKS, Silence, Watchdog};
-use super::{DiskError, DiskState, Disks, Mover, Owner, Store};
+use super::{DiskError, DiskManager, DiskState, Disks, Mover, Owner, Store};
 
 const GIB: u64 = 1 << 30;
 
@@ -268,6 +268,89 @@ async fn discard_gives_up_on_silent_disk() {
         assert_eq!(counts(&stores), [0, 0, 0]);
     })
     .await;
+}
+
+#[tokio::test]
+async fn chunks_are_unknown_until_the_last_disk_is_open() {
+    let root = tempfile::tempdir().unwrap();
+    let (Mover { disks, .. }, stores) = three_stores(root.path(), [50; 3]);
+    stores[0].put(chunk(0, 100)).await.unwrap();
+    stores[1].put(chunk(1, 100)).await.unwrap();
+    let paths = ["c", "d"].map(|name| root.path().join(name));
+    for path in &paths {
+        disks
+            .absent
+            .lock()
+            .insert(path.clone(), (DiskState::Missing, String::new()));
+        disks.begin_opening(path);
+    }
+    for counter in [0, 1] {
+        disks.read_async(id(counter), 0, 100).await.unwrap();
+    }
+    assert!(matches!(
+        disks.read_async(id(2), 0, 100).await,
+        Err(ContentError::Opening { .. })
+    ));
+    assert!(matches!(disks.verify(id(2)), Err(ContentError::Opening { .. })));
+
+    let (content, _) = ContentStore::open(&paths[0].join("content"), ContentOptions::default()).unwrap();
+    content.put(chunk(2, 100)).await.unwrap();
+    disks.attach(disks.new_store(&paths[0], content));
+    disks.read_async(id(2), 0, 100).await.unwrap();
+    assert!(matches!(
+        disks.read_async(id(3), 0, 100).await,
+        Err(ContentError::Opening { .. })
+    ));
+    let states = Vec::from_iter(disks.list().iter().map(|disk| disk.state));
+    assert_eq!(states[3..], [DiskState::Active, DiskState::Opening]);
+
+    let generation = disks.generation();
+    disks.end_opening(&paths[1]);
+    assert!(
+        generation.has_changed().unwrap(),
+        "recovery must learn of a failed opening too"
+    );
+    assert!(matches!(
+        disks.read_async(id(3), 0, 100).await,
+        Err(ContentError::NotFound { .. })
+    ));
+}
+
+#[tokio::test]
+async fn a_start_waits_for_no_disk() {
+    let root = tempfile::tempdir().unwrap();
+    let (home, _) = ContentStore::open(&root.path().join("home/content"), ContentOptions::default()).unwrap();
+    let disks = Disks::single(home);
+    // Reading these markers blocks until the test closes them.
+    let paths = ["a", "b"].map(|name| root.path().join(name));
+    let markers = paths.each_ref().map(|path| {
+        std::fs::create_dir(path).unwrap();
+        let marker = path.join(MARKER_FILE);
+        nix::unistd::mkfifo(&marker, nix::sys::stat::Mode::S_IRWXU).unwrap();
+        marker
+    });
+    let owner = Owner {
+        cluster: ClusterId([1; 16]),
+        slot: 1,
+        replaces: Vec::new(),
+        raise_version: Box::new(|| Ok(())),
+    };
+    let manager = DiskManager::open(disks.clone(), owner, paths.to_vec())
+        .await
+        .unwrap();
+    let writers = blocking(move || markers.map(|marker| std::fs::File::create(marker).unwrap())).await;
+    let states = || Vec::from_iter(disks.list()[1..].iter().map(|disk| disk.state));
+    assert_eq!(states(), [DiskState::Opening; 2]);
+
+    // Only force gives up a disk whose chunks are unknown.
+    let mut forgetting = Box::pin(manager.forget(paths[0].clone(), false));
+    assert!(futures::poll!(&mut forgetting).is_pending());
+    manager.forget(paths[1].clone(), true).await.unwrap();
+    assert_eq!(states(), [DiskState::Opening]);
+
+    drop((forgetting, writers));
+    disks.opened().await;
+    assert_eq!(states(), [DiskState::Failed]);
 }
 
 #[test]

@@ -94,7 +94,7 @@ pub struct DiskSummary {
     pub path: String,
     /// Whether this is the data directory, which also has the log and the metadata.
     pub home: bool,
-    /// One of `active`, `read-only`, `draining`, `drained`, `missing` and `failed`.
+    /// One of `opening`, `active`, `read-only`, `draining`, `drained`, `missing` and `failed`.
     pub state: String,
     /// The cause and the remedy, if the disk is lost, is read-only, does not respond or cannot be drained.
     pub problem: Option<String>,
@@ -122,7 +122,7 @@ pub struct LocalDisk {
     pub path: String,
     /// Whether this is the data directory, which also has the log and the metadata.
     pub home: bool,
-    /// One of `active`, `read-only`, `draining`, `drained`, `missing` and `failed`.
+    /// One of `opening`, `active`, `read-only`, `draining`, `drained`, `missing` and `failed`.
     pub state: String,
     /// The cause and the remedy if the disk is read-only, missing or failed, or if its drain cannot continue;
     /// otherwise null.

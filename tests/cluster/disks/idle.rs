@@ -23,6 +23,7 @@ fn build<'a>(sandbox: &'a Sandbox, disk: &str) -> Cluster<'a> {
 fn fill(cluster: &Cluster) {
     cluster.start_all();
     cluster.wait_ready();
+    cluster.wait_at_rest();
     upload(
         cluster,
         1,

@@ -153,7 +153,7 @@ fn wait_complete(cluster: &Cluster, files: &[SeededFile]) {
     wait_for("the node has each chunk once", HANG, || {
         cluster
             .recovery_status(1)
-            .is_ok_and(|status| status.held_bytes == bytes && status.missing_chunks == 0)
+            .is_ok_and(|status| status.counted && status.held_bytes == bytes && status.missing_chunks == 0)
     });
     assert_served(cluster, 1, files);
 }
@@ -220,7 +220,7 @@ fn disks_are_added_drained_and_forgotten_without_another_replica() {
     cluster.start_node(1);
     cluster.wait_ready();
     assert_eq!(late.status(&cluster), Value::Null);
-    assert_eq!(a.status(&cluster)["state"], "missing");
+    a.wait(&cluster, "missing");
     write_more(&cluster, &mut files);
     assert_eq!(a.run("ls -A $disk; mount -o loop $disk.img $disk").trim(), "");
     wait_complete(&cluster, &files);

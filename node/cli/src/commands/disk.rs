@@ -136,7 +136,7 @@ fn wait_until_drained(node: &Node, directory: &Path) -> anyhow::Result<Value> {
         match (disk.state.as_str(), disk.problem) {
             (_, Some(problem)) => bail!("the disk is not drained: {problem}"),
             ("drained", None) => Ok(Some(response)),
-            ("draining", None) => Ok(None),
+            ("draining" | "opening", None) => Ok(None),
             _ => bail!("the drain was cancelled"),
         }
     })

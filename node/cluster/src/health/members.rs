@@ -296,7 +296,9 @@ impl HealthMonitor {
             disks: status.disks.iter().map(decode_disk).collect(),
             not_participating,
             begins_table: profile.as_ref().is_some_and(|profile| profile.begins_table),
-            first_record: profile.map(|profile| profile.first_record(usable_bytes.max(1))),
+            first_record: profile
+                .filter(|_| !space.awaits_disk)
+                .map(|profile| profile.first_record(usable_bytes.max(1))),
             catches_up_since: None,
             is_bulk_blocked,
             entries_behind: index_due.unwrap_or(0).saturating_sub(status.applied_index),

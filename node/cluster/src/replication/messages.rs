@@ -32,6 +32,7 @@ pub fn status_of(error: &ContentError) -> ChunkStatus {
         ContentError::NoSpace => ChunkStatus::NoSpace,
         ContentError::OutOfRange { .. } | ContentError::Malformed(_) => ChunkStatus::Invalid,
         ContentError::Io { .. }
+        | ContentError::Opening { .. }
         | ContentError::UnknownVersion { .. }
         | ContentError::Unlisted { .. }
         | ContentError::InUse { .. }

@@ -82,6 +82,12 @@ pub enum FetchError {
         /// Whether one of its disks is missing or has failed.
         lacks_disk: bool,
     },
+    /// The peer cannot tell yet whether it holds the chunk.
+    #[error("the chunk may be on a disk of node {peer} that is still opening")]
+    Opening {
+        /// The peer that was called.
+        peer: NodeId,
+    },
     /// The replica is corrupt, was corrupted in transit, or differs from the metadata.
     #[error("the replica on node {peer} is corrupt: {what}")]
     Corrupt {
@@ -243,6 +249,7 @@ impl PeerChunks {
                 lacks_disk: answer.holders_unreachable,
             }),
             ChunkStatus::Corrupt => Err(corrupt(&answer.detail)),
+            ChunkStatus::Unavailable if answer.is_opening => Err(FetchError::Opening { peer }),
             status => Err(FetchError::Refused {
                 peer,
                 status,

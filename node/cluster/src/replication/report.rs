@@ -72,7 +72,7 @@ pub struct MemberReport {
     pub disks: Vec<DiskStatus>,
     /// Why it does not follow the leader.
     pub not_participating: Option<String>,
-    /// The record with which it would enter the layout table.
+    /// The record with which it would enter the layout table, once its size is known.
     pub first_record: Option<MemberRecord>,
     /// Whether it has bootstrapped the cluster with a layout table.
     pub begins_table: bool,
@@ -108,7 +108,7 @@ impl MemberReport {
                 .is_some_and(|since| since.elapsed() >= HEALING_AFTER)
     }
 
-    /// Returns the number of its disks that are missing, have failed or are read-only.
+    /// Returns the number of its disks that are opening, are missing, have failed or are read-only.
     pub fn unwritable_disks(&self) -> usize {
         self.disks
             .iter()
@@ -124,10 +124,15 @@ impl MemberReport {
 
 /// Decodes the description of a disk. A state that only a newer release knows counts as active.
 pub fn decode_disk(disk: &wire::MemberDisk) -> DiskStatus {
+    let named = DiskState::named(&disk.state).unwrap_or_default();
     DiskStatus {
         path: disk.path.clone().into(),
         is_home: disk.home,
-        state: DiskState::named(&disk.state).unwrap_or_default(),
+        state: if disk.is_opening {
+            DiskState::Opening
+        } else {
+            named
+        },
         problem: disk.problem.clone(),
         capacity_bytes: disk.capacity_bytes,
         free_bytes: disk.available_bytes,
@@ -141,10 +146,17 @@ pub fn decode_disk(disk: &wire::MemberDisk) -> DiskStatus {
 
 /// Describes a local disk for the other members.
 pub fn encode_disk(disk: DiskStatus) -> wire::MemberDisk {
+    let is_opening = disk.state == DiskState::Opening;
+    let named = if is_opening {
+        DiskState::Missing
+    } else {
+        disk.state
+    };
     wire::MemberDisk {
         path: disk.path.display().to_string(),
         home: disk.is_home,
-        state: disk.state.name().to_string(),
+        state: named.name().to_string(),
+        is_opening,
         problem: disk.problem,
         capacity_bytes: disk.capacity_bytes,
         available_bytes: disk.free_bytes,
@@ -168,5 +180,16 @@ mod tests {
             });
             assert!(decode_disk(&sent).state.is_unwritable());
         }
+    }
+
+    #[test]
+    fn the_previous_release_takes_an_opening_disk_for_missing() {
+        let mut sent = encode_disk(DiskStatus {
+            state: DiskState::Opening,
+            ..DiskStatus::default()
+        });
+        assert_eq!(decode_disk(&sent).state, DiskState::Opening);
+        sent.is_opening = false;
+        assert_eq!(decode_disk(&sent).state, DiskState::Missing);
     }
 }

@@ -271,11 +271,18 @@ impl SpaceMonitor {
         self.decide(|reports| reports.keeping_free(bytes, self.accepted_bytes())) != QuorumSpace::Full
     }
 
-    /// Returns why writes fail with ENOSPC, if they do.
+    /// Whether the space of some reporting member is about to grow by a disk.
+    pub fn awaits_disk(&self) -> bool {
+        self.view().present.nodes.values().any(|space| space.awaits_disk)
+    }
+
+    /// Returns why writes fail with ENOSPC or wait for a disk, if they do.
     pub fn why_full(&self) -> Option<&'static str> {
         (!self.quorum_has_space()).then(|| {
             let present = &self.view().present;
-            if self.judge(SpaceView::is_short) {
+            if self.awaits_disk() {
+                "writes wait for the disks that are still opening, because the others have no space"
+            } else if self.judge(SpaceView::is_short) {
                 "the disks of too many nodes are full: no quorum has free space"
             } else if present.forecast.needs_witness {
                 "a data node is unreachable, and the witness that stores new data in its place is full: \
@@ -408,6 +415,7 @@ impl SpaceMonitor {
             has_log_space: self.context.consensus.has_room() && !is_only_home_full,
             has_metadata_reserve: self.context.consensus.has_metadata_reserve(),
             has_lost_disk: omits_disk(space.capacity_bytes, &disks),
+            awaits_disk: awaits_disk(space.capacity_bytes, &disks),
             ..measured
         };
         if before.has_space() && !now.has_space() {
@@ -509,6 +517,7 @@ impl SpaceMonitor {
             has_log_space: status.has_room || status.has_only_log_space,
             has_metadata_reserve: status.has_metadata_reserve,
             has_lost_disk: omits_disk(status.capacity_bytes, &disks),
+            awaits_disk: awaits_disk(status.capacity_bytes, &disks),
         };
         if node == self.context.consensus.id() {
             return Ok((status, space));
@@ -679,12 +688,16 @@ impl SpaceMonitor {
     }
 }
 
-/// Whether one of a node's `disks` is lost, is read-only, or has returned after `capacity_bytes` was
-/// measured.
+/// Whether one of a node's `disks` is lost, is read-only, or is [awaited](awaits_disk).
 fn omits_disk(capacity_bytes: u64, disks: &[DiskStatus]) -> bool {
+    awaits_disk(capacity_bytes, disks) || disks.iter().any(|disk| disk.state.is_unwritable())
+}
+
+/// Whether one of a node's `disks` is opening, or has been opened after `capacity_bytes` was measured.
+fn awaits_disk(capacity_bytes: u64, disks: &[DiskStatus]) -> bool {
     let active = disks.iter().filter(|disk| disk.state == DiskState::Active);
     let active_bytes = active.fold(0_u64, |sum, disk| sum.saturating_add(disk.capacity_bytes));
-    active_bytes > capacity_bytes || disks.iter().any(|disk| disk.state.is_unwritable())
+    active_bytes > capacity_bytes || disks.iter().any(|disk| disk.state == DiskState::Opening)
 }
 
 /// Returns the bytes that new data leaves free on a disk of `capacity_bytes`.

@@ -71,7 +71,7 @@ impl Hardware {
     pub(super) fn shortage(&self, members: &[MemberState]) -> Option<Shortage> {
         let space = &self.space;
         let is_any_full = reports(members).any(|report| !report.space.has_content_space);
-        if space.available_bytes == 0 {
+        if space.available_bytes == 0 || reports(members).any(|report| report.space.awaits_disk) {
             None
         } else if space.needs_witness {
             Some(Shortage::WitnessStandsIn(space.available_bytes))
@@ -90,9 +90,10 @@ impl Hardware {
     ) -> Option<Finding<'a>> {
         let free_bytes = self.space.fully_replicated_bytes;
         let capacity_bytes = self.space.capacity_bytes;
-        // The absence of a node lowers the numbers, and is reported by itself.
-        let is_low =
-            free_bytes < capacity_bytes / LOW_SPACE_PART && members.iter().all(MemberState::participates);
+        // An absent node or an opening disk lowers the numbers, and is reported by itself.
+        let is_low = free_bytes < capacity_bytes / LOW_SPACE_PART
+            && members.iter().all(MemberState::participates)
+            && !reports(members).any(|report| report.space.awaits_disk);
         (is_low || advice.is_some()).then(|| Finding::SpaceLow {
             free_bytes,
             capacity_bytes,

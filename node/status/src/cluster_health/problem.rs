@@ -111,6 +111,7 @@ pub(super) enum Finding<'a> {
     NodeFull(Slot, &'a MemberReport),
     CertificateExpiring(Slot, &'a str, &'a wire::EndingCertificate),
     HttpCertificateUnusable(Slot, &'a str),
+    DiskOpening(Slot, &'a DiskStatus),
     DiskLost(Slot, &'a DiskStatus),
     DiskSilent(Slot, &'a DiskStatus),
     DrainStuck(Slot, &'a DiskStatus),
@@ -135,7 +136,8 @@ impl Finding<'_> {
     pub fn alert(&self) -> Alert {
         let (code, topic, node) = self.identity();
         let disk = match self {
-            Finding::DiskLost(_, disk)
+            Finding::DiskOpening(_, disk)
+            | Finding::DiskLost(_, disk)
             | Finding::DiskSilent(_, disk)
             | Finding::DrainStuck(_, disk)
             | Finding::DiskErrors(_, disk) => Some(disk.path.display().to_string()),
@@ -194,6 +196,7 @@ impl Finding<'_> {
             Finding::HttpCertificateUnusable(slot, _) => {
                 ("http_certificate_unusable", "http-cert", Some(slot))
             }
+            Finding::DiskOpening(slot, _) => ("disk_opening", "opening", Some(slot)),
             Finding::DiskLost(slot, _) => ("disk_lost", "disk", Some(slot)),
             Finding::DiskSilent(slot, _) => ("disk_silent", "disk", Some(slot)),
             Finding::DrainStuck(slot, _) => ("drain_stuck", "disk", Some(slot)),
@@ -283,6 +286,10 @@ impl Finding<'_> {
             Finding::HttpCertificateUnusable(slot, why) => {
                 format!("node {slot} needs a valid http-cert and its http-key, readable by the node's user: {why}")
             }
+            Finding::DiskOpening(slot, disk) => format!(
+                "the disk {} of node {slot} is opening; until then, its data is read from other nodes, or reads wait",
+                disk.path.display()
+            ),
             Finding::DiskLost(slot, disk) | Finding::DiskSilent(slot, disk) | Finding::DrainStuck(slot, disk) => {
                 let verb = if disk.state == DiskState::Failed { "has" } else { "is" };
                 let cause = disk.problem.as_ref().map_or(String::new(), |problem| format!(": {problem}"));

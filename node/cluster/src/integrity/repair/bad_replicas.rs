@@ -195,6 +195,8 @@ impl Repair {
 
     /// Makes one round over the bad replicas that follow the `cursor`.
     pub(super) async fn settle(self: Arc<Self>, cursor: &mut Option<ChunkId>) -> StepResult {
+        // A bad replica on an opening disk would seem to be gone.
+        self.context.content.opened().await;
         self.follow_torn();
         let batch = next_batch(&self.state.lock().under_repair, *cursor);
         *cursor = batch.last().copied();

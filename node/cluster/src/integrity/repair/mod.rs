@@ -270,6 +270,8 @@ impl Repair {
     }
 
     async fn scrub_if_due(self: Arc<Self>, saved_at: &mut Option<Instant>) -> StepResult {
+        // A pass would skip the chunks of an opening disk, and its interval depends on them.
+        self.context.content.opened().await;
         let is_first = saved_at.is_none();
         let mut outcome = Ok(());
         // Where passes are frequent anyway, one at startup finds the corruption from a crash without delay.

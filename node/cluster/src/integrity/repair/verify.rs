@@ -54,6 +54,7 @@ impl Repair {
         shown: &str,
         from: u64,
     ) -> Result<FileResult, VerifyError> {
+        self.context.content.opened().await;
         // Catch up, so that a newly created file is found. Without a leader, fall back to the local state.
         if let Err(reason) = self.context.catch_up().await {
             debug!(reason, "verifying a file with the state of this node alone");

@@ -88,6 +88,9 @@ impl Recovery {
             self.remove_arrived(ARRIVALS_CHECKED_MAX);
         }
         loop {
+            if content.is_opening() {
+                return Ok(Step::Idle);
+            }
             let now = Instant::now();
             let (id, length) = match self.ledger_for_members().next(now) {
                 Ok(next) => next,
@@ -211,7 +214,9 @@ impl Recovery {
                         // Its successor responds for the slot, and would never get the vote if this silence
                         // counted.
                         _ if self.context.placement.snapshot().is_replaced(member.id) => continue,
-                        FetchError::Refused { .. } | FetchError::Unreachable { .. } => Whereabouts::Unknown,
+                        FetchError::Opening { .. }
+                        | FetchError::Refused { .. }
+                        | FetchError::Unreachable { .. } => Whereabouts::Unknown,
                     });
                     reasons.push(format!("node {}: {error}", member.id.slot));
                 }
@@ -226,14 +231,15 @@ impl Recovery {
 
     /// Finds out whether `id` is lost, without fetching it, because there is no room for it.
     async fn locate(&self, id: ChunkId) -> FetchOutcome {
+        let peers = &self.context.peers;
         let mut asked = BTreeSet::from([self.context.consensus.id()]);
         for member in self.fetch_order(id) {
-            if !self
-                .context
-                .peers
-                .held(&member, &[id])
-                .await
-                .is_ok_and(|held| held == [false])
+            // The query spares the disk of a holder, but only a read tells whether a disk is opening.
+            if !peers.held(&member, &[id]).await.is_ok_and(|held| held == [false])
+                || !matches!(
+                    peers.fetch(&member, id, 0, 1).await,
+                    Err(FetchError::NotFound { .. })
+                )
             {
                 return FetchOutcome::Failed;
             }

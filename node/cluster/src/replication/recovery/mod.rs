@@ -7,6 +7,9 @@
 //! been missed (the node has started, a Raft snapshot was installed, the queue of effects was full, data was
 //! lost), or if an administrator requests it.
 //!
+//! While a disk is opening, nothing is fetched, and a walk only counts the referenced chunks. The end of the
+//! opening causes the walk that finds the missing ones.
+//!
 //! No state is kept across restarts: fetched chunks are held, and the walk at the start finds the others.
 //!
 //! [`ledger`] records the missing chunks, `fetch` fetches them, `excess` deletes excess replicas.
@@ -25,7 +28,7 @@ mod yielding;
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -73,8 +76,11 @@ pub struct Recovery {
     /// Wakes all waiters when effects have been handled or a pass has ended.
     progressed: Notify,
     effects_handled: AtomicU64,
-    /// The `share_version` of the placement at the last walk, if it did not change during the walk.
+    /// The `share_version` of the placement at the last walk, if it did not change during the walk, and no
+    /// disk was opening.
     compared_under: Mutex<Option<u64>>,
+    /// Whether a disk was opening when the last walk began, so that the ledger lacks chunks until the next.
+    awaits_disks: AtomicBool,
     names: FileNameCache,
 }
 
@@ -105,6 +111,7 @@ impl Recovery {
             progressed: Notify::new(),
             effects_handled: AtomicU64::new(0),
             compared_under: Mutex::new(None),
+            awaits_disks: AtomicBool::new(context.content.is_opening()),
         });
         context
             .tasks
@@ -167,6 +174,9 @@ impl Recovery {
     /// Schedules the fetch of `id` if a file refers to it. If that is unknown, requests a comparison for
     /// `reason`.
     fn schedule_fetch(&self, id: ChunkId, time: FetchTime, reason: WalkReason) {
+        if self.awaits_disks() {
+            return;
+        }
         match self.record_of(id) {
             Ok(Some(record)) => {
                 self.ledger.lock().add(id, record.length, time);
@@ -178,6 +188,10 @@ impl Recovery {
                 self.request_comparison(reason);
             }
         }
+    }
+
+    fn awaits_disks(&self) -> bool {
+        self.awaits_disks.load(Ordering::SeqCst)
     }
 
     /// Processes applied entries: schedules fetches for newly referenced chunks in case they do not arrive,
@@ -285,7 +299,11 @@ impl Recovery {
     /// enters service.
     async fn follow(self: Arc<Self>, mut changes: watch::Receiver<u64>, reason: WalkReason) {
         while changes.changed().await.is_ok() {
-            self.request_comparison(reason);
+            self.request_comparison(if self.awaits_disks() {
+                WalkReason::Start
+            } else {
+                reason
+            });
             // A new disk may have missing chunks, or the space for them. Chunks that are no longer needed are
             // dropped when their turn comes.
             self.ledger.lock().retry_now();
@@ -375,6 +393,9 @@ impl Recovery {
 
     /// Compares all referenced chunks with the held ones; returns the number of referenced chunks.
     fn walk(&self) -> Result<u64, Failure> {
+        // This precedes the view, which therefore has the chunks that were not scheduled for this reason.
+        let is_opening = self.context.content.is_opening();
+        self.awaits_disks.store(is_opening, Ordering::SeqCst);
         // Read the placement before the view, so that chunks referenced later are checked against this
         // placement or a newer one. This also waits for a deletion under an older placement, whose chunks
         // would otherwise count as held.
@@ -396,6 +417,7 @@ impl Recovery {
             for (id, record) in &page {
                 named.add(record.length);
                 match (self.context.content.contains(*id), snapshot.should_hold(*id, own)) {
+                    (false, true) if is_opening => {}
                     (false, true) if snapshot.is_moving_to(*id, own) => {
                         self.ledger.lock().add(*id, record.length, FetchTime::Last)
                     }
@@ -407,7 +429,7 @@ impl Recovery {
             self.fetch_wakeup.notify_one();
         }
         self.ledger.lock().end_walk(named, view.named_change());
-        *self.compared_under.lock() = is_unchanged.then_some(began_with);
+        *self.compared_under.lock() = (is_unchanged && !is_opening).then_some(began_with);
         Ok(named.chunks)
     }
 

@@ -32,7 +32,7 @@ impl Recovery {
 
     /// Whether the list of missing chunks is up to date with the entries that this node has applied.
     pub fn knows_what_is_missing(&self) -> bool {
-        self.has_processed(self.context.consensus.effects_sent_and_dropped().0)
+        !self.awaits_disks() && self.has_processed(self.context.consensus.effects_sent_and_dropped().0)
     }
 
     /// Returns the bytes of the chunks that files and snapshots refer to; 0 until they have been counted.
@@ -77,7 +77,7 @@ impl Recovery {
             running: ledger.is_walking
                 || statistics.fetches_in_flight > 0
                 || (missing.chunks > 0 && bytes_per_s > 0),
-            counted: named.is_some() && !ledger.awaits_walk(),
+            counted: named.is_some() && !ledger.awaits_walk() && !self.awaits_disks(),
             total_files,
             local_files: (missing.chunks == 0).then_some(total_files),
             referenced_chunks: named.unwrap_or_default().chunks,

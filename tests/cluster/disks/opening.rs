@@ -1,0 +1,243 @@
+//! Nodes that start while their added disks take long to open.
+
+use std::fs::{self, File};
+use std::os::fd::AsRawFd as _;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use quorumfs_tests::environment::{HANG, wait_for};
+use quorumfs_tests::healing::{SeededFile, ask, assert_served, number, upload};
+use quorumfs_tests::random::Content;
+use quorumfs_tests::{Cluster, Mount, Random, Sandbox, posix, shell};
+
+/// Longer than a client tolerates missing replicas, and than recovery takes to declare a chunk lost.
+const PATIENCE: Duration = Duration::from_secs(8);
+const HOME_MIB: u64 = 128;
+
+/// Makes a disk open one segment every five seconds, until it is dropped. It adds empty segments with leases,
+/// for whose end open(2) waits.
+struct SlowDisk {
+    _alive: Sender<()>,
+}
+
+impl SlowDisk {
+    fn new(sandbox: &Sandbox, slot: usize) -> SlowDisk {
+        let lease = |number: u32| {
+            let name = format!("content/segment-{number:08x}-{number:016x}");
+            let file = File::create(disk_of(sandbox, slot).join(name)).expect("create");
+            // Without an owner, the lease sends no signal.
+            for (command, argument) in [(libc::F_SETLEASE, libc::F_WRLCK), (libc::F_SETOWN, 0)] {
+                // SAFETY: the descriptor is open, and these commands take an integer.
+                assert_eq!(unsafe { libc::fcntl(file.as_raw_fd(), command, argument) }, 0);
+            }
+            file
+        };
+        let files = Vec::from_iter((1000..1060).map(lease));
+        let (alive, dropped) = mpsc::channel();
+        thread::spawn(move || {
+            for _file in files {
+                if dropped.recv_timeout(Duration::from_secs(5)) != Err(RecvTimeoutError::Timeout) {
+                    break;
+                }
+            }
+        });
+        SlowDisk { _alive: alive }
+    }
+}
+
+fn disk_of(sandbox: &Sandbox, slot: usize) -> PathBuf {
+    sandbox.path(&format!("disk-{slot}"))
+}
+
+/// Returns a stopped cluster that has most of its files on added disks, and its members' weights.
+fn fill(sandbox: &Sandbox, nodes: usize) -> (Cluster<'_>, Vec<SeededFile>, Vec<u64>) {
+    let mut builder = Cluster::builder(sandbox).nodes(nodes).for_faults();
+    for slot in 1..=nodes {
+        sandbox.small_disk(&format!("disk-{slot}"), 2048);
+        builder = builder
+            .data_directory(slot, sandbox.small_disk(&format!("home-{slot}"), HOME_MIB))
+            .variable(
+                slot,
+                "QUORUMFS_DISK",
+                &disk_of(sandbox, slot).display().to_string(),
+            );
+    }
+    let cluster = builder.start();
+    cluster.wait_feature_level();
+    let files = upload(
+        &cluster,
+        1,
+        "films",
+        [200_000; 8].into_iter(),
+        &mut Random::seeded(1),
+    );
+    cluster.http(1).post("/upload/note", "hello").expect(&[201]);
+    // A weight that followed the open disks would now shrink at once.
+    cluster
+        .http(1)
+        .post("/layout/rebuild-after", r#"{"seconds": 1}"#)
+        .expect(&[200]);
+    cluster.wait_at_rest();
+    let weights = weights(&cluster);
+    assert!(weights.iter().all(|bytes| *bytes > 1 << 30), "{weights:?}");
+    cluster.kill_all();
+    (cluster, files, weights)
+}
+
+fn weights(cluster: &Cluster) -> Vec<u64> {
+    let layout = ask(cluster, 1, "/layout");
+    let members = layout["members"].as_array().expect("a list").iter();
+    members.map(|member| number(member, "weight_bytes")).collect()
+}
+
+/// Starts the nodes, and checks that they serve what is in their data directories.
+fn start(cluster: &Cluster) -> Mount {
+    cluster.start_all();
+    cluster.wait_ready();
+    let mount = cluster.mount();
+    assert_eq!(fs::read(mount.path("note")).expect("read"), b"hello");
+    posix::write_synced(&mount.path("new"), b"new").expect("write");
+    mount
+}
+
+fn begin_reading(directory: &Path, files: &[SeededFile]) -> JoinHandle<()> {
+    let (directory, files) = (directory.to_path_buf(), files.to_vec());
+    thread::spawn(move || {
+        for (name, seed, length) in files {
+            let bytes = fs::read(directory.join(&name)).expect("the read waits for the disk");
+            Content::new(seed, length).assert_equals(&bytes[..], &name);
+        }
+    })
+}
+
+/// Checks for some time that nothing is concluded from the disks of the nodes in `opening`.
+fn assert_unknown(cluster: &Cluster, opening: &[usize], before: &[u64]) {
+    for slot in opening {
+        let (code, shown) = cluster.wait_status(1, &format!("disk-{slot} of node {slot} is opening"));
+        assert_ne!(code, 0, "{shown}");
+    }
+    let began = Instant::now();
+    while began.elapsed() < PATIENCE {
+        for slot in cluster.slots() {
+            let recovery = ask(cluster, slot, "/recovery/status");
+            assert_eq!(recovery["lost_chunks"], 0, "{recovery}");
+            if opening.contains(&slot) {
+                assert_eq!(ask(cluster, slot, "/disks")["disks"][1]["state"], "opening");
+                assert_eq!(recovery["counted"], false, "{recovery}");
+                assert_eq!(recovery["missing_chunks"], 0, "{recovery}");
+                assert_eq!(recovery["fetched_chunks"], 0, "{recovery}");
+            }
+            for problem in ask(cluster, slot, "/status")["health"]["problems"]
+                .as_array()
+                .expect("a list")
+            {
+                let code = problem["code"].as_str().expect("a code");
+                assert!(
+                    !["data_lost", "disk_lost", "node_full", "space_low"].contains(&code),
+                    "{problem}"
+                );
+            }
+        }
+        assert_eq!(weights(cluster), before);
+        thread::sleep(Duration::from_millis(500));
+    }
+}
+
+fn wait_healthy(cluster: &Cluster) {
+    wait_for("the status is 0", HANG, || {
+        cluster.quorumfs(&[1], &["status"]).status.success()
+    });
+}
+
+#[test]
+fn lone_node_waits_for_its_disk() {
+    let sandbox = Sandbox::light("opening-lone");
+    let (cluster, files, weights) = fill(&sandbox, 1);
+    let scrubbed = || number(&ask(&cluster, 1, "/repair/status"), "verified_chunks");
+    let slow = SlowDisk::new(&sandbox, 1);
+    let mount = start(&cluster);
+    let reading = begin_reading(mount.directory(), &files);
+    // If this process had the file open, each child's close of it would wait for the write too.
+    let large = mount.path("large").display().to_string();
+    let script = format!("dd if=/dev/urandom of='{large}' bs=1M count={HOME_MIB} conv=fsync status=none");
+    let writing = thread::spawn(move || shell(&script));
+    cluster.wait_status(1, "writes wait for the disks");
+    // This outlasts the time after which a silent disk has failed.
+    for _ in 0..3 {
+        assert_unknown(&cluster, &[1], &weights);
+    }
+    assert_eq!(scrubbed(), 0, "a scrub pass would omit the disk");
+    assert!(!reading.is_finished() && !writing.is_finished());
+
+    drop(slow);
+    reading.join().expect("the reads succeed");
+    writing.join().expect("the write waits for the disk");
+    wait_healthy(&cluster);
+}
+
+#[test]
+fn nodes_restart_together_with_slow_disks() {
+    let sandbox = Sandbox::light("opening-all");
+    let (cluster, files, weights) = fill(&sandbox, 3);
+    let [first, second, third] = [1, 2, 3].map(|slot| SlowDisk::new(&sandbox, slot));
+    let mount = start(&cluster);
+    let reading = begin_reading(mount.directory(), &files);
+    assert_unknown(&cluster, &[1, 2, 3], &weights);
+    assert!(!reading.is_finished());
+
+    // One replica serves the reads through all nodes, and is not copied.
+    drop(first);
+    reading.join().expect("the reads succeed");
+    assert_served(&cluster, 3, &files);
+    assert_unknown(&cluster, &[2, 3], &weights);
+
+    drop((second, third));
+    wait_healthy(&cluster);
+    for slot in cluster.slots() {
+        let recovery = cluster.recovery_status(slot).expect("a status");
+        assert_eq!(recovery.fetched_chunks, 0, "{recovery:?}");
+        assert!(recovery.held_chunks >= recovery.referenced_chunks, "{recovery:?}");
+    }
+}
+
+#[test]
+fn chunks_on_opening_disks_of_peers_are_not_lost() {
+    let sandbox = Sandbox::light("opening-peers");
+    let (cluster, files, weights) = fill(&sandbox, 3);
+    fs::remove_dir_all(disk_of(&sandbox, 1).join("content")).expect("remove");
+    let slow = [2, 3].map(|slot| SlowDisk::new(&sandbox, slot));
+    let mount = start(&cluster);
+    let reading = begin_reading(mount.directory(), &files);
+    wait_for("node 1 lacks chunks", HANG, || {
+        cluster
+            .recovery_status(1)
+            .is_ok_and(|status| status.missing_chunks > 0)
+    });
+    assert_unknown(&cluster, &[2, 3], &weights);
+
+    drop(slow);
+    reading.join().expect("the reads succeed");
+    wait_healthy(&cluster);
+}
+
+#[test]
+fn disk_that_is_mounted_late_is_waited_for() {
+    let sandbox = Sandbox::light("opening-late");
+    let (cluster, files, _) = fill(&sandbox, 1);
+    let [marker, aside] = ["quorumfs-disk.toml", "aside"].map(|name| disk_of(&sandbox, 1).join(name));
+    fs::rename(&marker, &aside).expect("rename");
+    let mount = start(&cluster);
+    cluster.wait_status(1, "of node 1 is missing");
+    let slow = SlowDisk::new(&sandbox, 1);
+    fs::rename(&aside, &marker).expect("rename");
+    cluster.wait_status(1, "of node 1 is opening");
+    let reading = begin_reading(mount.directory(), &files);
+    thread::sleep(PATIENCE);
+    assert!(!reading.is_finished());
+
+    drop(slow);
+    reading.join().expect("the reads succeed");
+    wait_healthy(&cluster);
+}
