@@ -283,7 +283,7 @@ fn side_file_restores_privileged_metadata() {
         quorumfs backup restore home/vault $m/copy --only data --overwrite; same $m/data $m/copy
         flip home/vault/latest/files/data/closed/new; fails corrupt quorumfs backup restore home/vault $m/third --only data
         as_user backup verify vault && exit 1; as_user backup run vault
-        quorumfs backup restore home/vault $m/third --only data --overwrite; same $m/data $m/third"#,
+        quorumfs backup restore home/vault $m/third --only data --overwrite --generation $(readlink home/vault/latest); same $m/data $m/third"#,
         mount.directory().display()
     );
     script(&sandbox, &cluster, &text);

@@ -161,7 +161,7 @@ fn a_volume_is_shared_by_two_machines_and_outlives_the_plugin() {
     run(b, "call Remove data");
     assert_eq!(
         run(a, "quorumfs ls; quorumfs token list | sed -n '/volume on/p'"),
-        "csi/\ncsi/attachments/\nvolumes/\n"
+        "csi/\ncsi/attachments/\nvolumes/\nvolumes/.single/\n"
     );
 }
 
