@@ -118,6 +118,12 @@ impl Fault {
         }
     }
 
+    /// Flushes `file` with its modification time.
+    pub fn flush_with_times(&self, file: &File, path: &Path) -> Result<(), Stopped> {
+        self.check()?;
+        self.remember("flush", path, file.sync_all())
+    }
+
     /// Records that a file in use does not exist any more.
     pub fn files_gone(&self, path: &Path) -> Stopped {
         self.stop(|| Stopped {

@@ -1,7 +1,6 @@
 //! The index: where each chunk is stored. It is a cache of what the segments contain.
 //!
-//! A sorted map of 28 bytes for each chunk (about 50 with the tree around them). It is sorted because
-//! recovery walks it in order.
+//! It is sorted, because recovery walks it in order.
 //!
 //! A replica that failed its check is quarantined: it is not served and does not count as held, but its
 //! record stays in place, because the disk may read it again later.
@@ -12,47 +11,17 @@
 //! This module does no I/O.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
 use quorumfs_proto::ChunkId;
 
-use super::record::{Entry, Layout, UNIT_BYTES};
+use super::places::{Places, RecordLocation, Row};
+use super::record::Entry;
 use super::segment::Segment;
 
-/// Approximate memory use of one chunk's index entry.
-const ENTRY_BYTES: u64 = 50;
-
-/// The location of a chunk's record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecordLocation {
-    /// The segment's sequence number.
-    pub segment: u32,
-    /// The record's position in the segment, in units.
-    pub position_units: u32,
-    /// The payload's length in bytes.
-    pub length: u32,
-}
-
-impl RecordLocation {
-    /// Returns the location of `entry` in segment `segment`.
-    pub fn new(segment: u32, entry: &Entry) -> RecordLocation {
-        RecordLocation {
-            segment,
-            position_units: entry.position_units,
-            length: entry.length,
-        }
-    }
-
-    /// Returns the record's layout.
-    pub fn layout(&self) -> Layout {
-        Layout {
-            position: u64::from(self.position_units) * UNIT_BYTES,
-            length: self.length,
-        }
-    }
-}
+/// Approximate memory use of a segment, with its path.
+const SEGMENT_BYTES: u64 = 300;
 
 /// Records of one segment that are no longer live.
 #[derive(Debug)]
@@ -64,7 +33,7 @@ pub struct Removed {
 
 #[derive(Debug, Default)]
 struct Inner {
-    places: BTreeMap<ChunkId, RecordLocation>,
+    places: Places,
     /// Replicas that failed their check.
     aside: BTreeMap<ChunkId, RecordLocation>,
     payload_bytes: u64,
@@ -81,26 +50,20 @@ pub struct Index {
 }
 
 impl Index {
-    /// Fills the empty index with `entries`, the live records of its segments in the order in which they were
-    /// written. If a chunk has several records, the last counts; the others are returned.
-    pub fn rebuild(&self, mut entries: Vec<(ChunkId, RecordLocation)>) -> Vec<Removed> {
-        let mut inner = self.inner.write();
-        // The sort is stable: records of one chunk stay in the order in which they were written.
-        entries.sort_by_key(|(id, _)| *id);
+    /// Adds live records that the opening of the store has found, in any order. If a chunk has several
+    /// records, the one that was written last counts; the others are returned.
+    pub fn add_found(&self, mut rows: Vec<Row>) -> Vec<Removed> {
+        rows.sort_unstable();
+        let inner = &mut *self.inner.write();
         let mut superseded = Vec::new();
-        let mut kept = Vec::with_capacity(entries.len());
-        let mut entries = entries.into_iter().peekable();
-        while let Some((id, place)) = entries.next() {
+        inner.places.update(rows, |place, other| {
             inner.segments[&place.segment].add_live(place.layout());
-            if entries.peek().is_some_and(|(next, _)| *next == id) {
-                superseded.push(place);
-            } else {
-                inner.payload_bytes += u64::from(place.length);
-                kept.push((id, place));
-            }
-        }
-        // A tree built from sorted input has full nodes.
-        inner.places = kept.into_iter().collect();
+            let older = other.map(|other| other.min(place));
+            inner.payload_bytes += u64::from(place.length);
+            inner.payload_bytes -= older.map_or(0, |older| u64::from(older.length));
+            superseded.extend(older);
+            other.max(Some(place))
+        });
         inner.no_longer_live(&superseded)
     }
 
@@ -115,38 +78,31 @@ impl Index {
     /// Returns the location of `id` and its segment.
     pub fn get(&self, id: ChunkId) -> Option<(RecordLocation, Arc<Segment>)> {
         let inner = self.inner.read();
-        let place = *inner.places.get(&id)?;
+        let place = inner.places.get(id)?;
         let segment = inner.segments.get(&place.segment)?;
         Some((place, Arc::clone(segment)))
     }
 
     /// Whether `id` has a record, durable or not.
     pub fn contains(&self, id: ChunkId) -> bool {
-        self.inner.read().places.contains_key(&id)
+        self.inner.read().places.get(id).is_some()
     }
 
     /// Whether the record of `id` is known to be on disk.
     pub fn holds_durably(&self, id: ChunkId) -> bool {
         let inner = self.inner.read();
-        inner.places.get(&id).is_some_and(|place| inner.is_flushed(place))
+        inner.places.get(id).is_some_and(|place| inner.is_flushed(&place))
     }
 
-    /// Returns up to `max` ids above `after`, ascending.
-    pub fn ids_after(&self, after: Option<ChunkId>, max: usize) -> Vec<ChunkId> {
-        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let inner = self.inner.read();
-        inner
-            .places
-            .range((from, Bound::Unbounded))
-            .take(max)
-            .map(|(id, _)| *id)
-            .collect()
+    /// Returns up to `max` chunks with ids above `after`, ascending.
+    pub fn rows_after(&self, after: Option<ChunkId>, max: usize) -> Vec<Row> {
+        self.inner.read().places.rows_after(after).take(max).collect()
     }
 
     /// Returns the number of chunks and the bytes of their payloads.
     pub fn counts(&self) -> (u64, u64) {
         let inner = self.inner.read();
-        (inner.places.len() as u64, inner.payload_bytes)
+        (inner.places.count(), inner.payload_bytes)
     }
 
     /// Returns the bytes of all payloads that were inserted or removed.
@@ -157,7 +113,7 @@ impl Index {
     /// Returns the index's approximate memory use, in bytes.
     pub fn resident_bytes(&self) -> u64 {
         let inner = self.inner.read();
-        (inner.places.len() + inner.aside.len()) as u64 * ENTRY_BYTES
+        inner.places.resident_bytes() + inner.segments.len() as u64 * SEGMENT_BYTES
     }
 
     /// Adds `segment`, which takes records from now on.
@@ -168,6 +124,11 @@ impl Index {
     /// Returns the segments, oldest first.
     pub fn segments(&self) -> Vec<Arc<Segment>> {
         self.inner.read().segments.values().cloned().collect()
+    }
+
+    /// Whether the store has no segments.
+    pub fn is_empty(&self) -> bool {
+        self.inner.read().segments.is_empty()
     }
 
     /// Removes `segment` if no record in it is live.
@@ -189,7 +150,7 @@ impl Index {
         inner.turnover_bytes += u64::from(entry.length);
         let before = inner
             .places
-            .insert(entry.id, RecordLocation::new(segment.sequence, entry));
+            .set(entry.id, Some(RecordLocation::new(segment.sequence, entry)));
         // A quarantined replica has returned to service while this one was being written to replace it.
         if let Some(before) = before {
             inner.payload_bytes -= u64::from(before.length);
@@ -202,10 +163,10 @@ impl Index {
     pub fn relocate(&self, from: &Segment, entry: &Entry, to: &Segment, copy: &Entry) {
         let mut inner = self.inner.write();
         let old = RecordLocation::new(from.sequence, entry);
-        if let Some(place) = inner.places.get_mut(&entry.id)
-            && *place == old
-        {
-            *place = RecordLocation::new(to.sequence, copy);
+        if inner.places.get(entry.id) == Some(old) {
+            inner
+                .places
+                .set(entry.id, Some(RecordLocation::new(to.sequence, copy)));
             to.add_live(copy.layout());
             from.remove_live(entry.layout());
         }
@@ -213,25 +174,31 @@ impl Index {
 
     /// Removes chunks, including their quarantined replicas.
     pub fn remove(&self, ids: &[ChunkId]) -> Vec<Removed> {
-        let mut inner = self.inner.write();
+        let mut ids = ids.to_vec();
+        ids.sort_unstable();
+        let inner = &mut *self.inner.write();
         let mut gone = Vec::new();
-        for id in ids {
-            if let Some(place) = inner.places.remove(id) {
+        inner.places.update(ids.iter().map(|id| (*id, id)), |id, place| {
+            if let Some(place) = place {
                 tracing::debug!(target: "chunks", chunk = %id, "the copy is removed");
                 inner.payload_bytes -= u64::from(place.length);
                 inner.turnover_bytes += u64::from(place.length);
                 gone.push(place);
             }
             gone.extend(inner.aside.remove(id));
-        }
+            None
+        });
         inner.no_longer_live(&gone)
     }
 
     /// Removes the chunks that are not known to be on disk.
     pub fn remove_unflushed(&self) {
         let inner = self.inner.read();
-        let unflushed = inner.places.iter().filter(|(_, place)| !inner.is_flushed(place));
-        let ids = Vec::from_iter(unflushed.map(|(id, _)| *id));
+        let unflushed = inner
+            .places
+            .rows_after(None)
+            .filter(|(_, place)| !inner.is_flushed(place));
+        let ids = Vec::from_iter(unflushed.map(|(id, _)| id));
         drop(inner);
         self.remove(&ids);
     }
@@ -240,10 +207,10 @@ impl Index {
     /// bad replica to free, which this one, verified on its arrival, has replaced.
     pub fn quarantine(&self, id: ChunkId, place: RecordLocation) -> Vec<Removed> {
         let mut inner = self.inner.write();
-        if inner.places.get(&id) != Some(&place) {
+        if inner.places.get(id) != Some(place) {
             return Vec::new();
         }
-        inner.places.remove(&id);
+        inner.places.set(id, None);
         inner.payload_bytes -= u64::from(place.length);
         let replaced = inner.aside.insert(id, place);
         inner.no_longer_live(replaced.as_slice())
@@ -260,13 +227,13 @@ impl Index {
     /// has done so.
     pub fn reinstate(&self, id: ChunkId) -> bool {
         let mut inner = self.inner.write();
-        if inner.places.contains_key(&id) {
+        if inner.places.get(id).is_some() {
             return false;
         }
         let Some(place) = inner.aside.remove(&id) else {
             return false;
         };
-        inner.places.insert(id, place);
+        inner.places.set(id, Some(place));
         inner.payload_bytes += u64::from(place.length);
         true
     }

@@ -7,10 +7,11 @@
 //! - [`ContentStore::discard`] removes chunks from the index, marks their records dead, flushes the marks,
 //!   and only then punches holes.
 //!
-//! `record` defines the format, and `segment` manages one file. At startup, `scan` opens each segment,
-//! `salvage` handles unreadable ones, and `index` is rebuilt. `writer`, `direct` and `io_thread` append and
-//! flush, and `fault` remembers a failed flush. `store`, `reclaim` and `rewrite` implement the public
-//! interface. `read_only` keeps a store readable when its filesystem refuses writes.
+//! `record` defines the format, and `segment` manages one file. At startup, `saved_index` fills `index`,
+//! whose map is in `places`. `scan` opens the remaining segments, and `salvage` handles unreadable ones.
+//! `writer`, `direct` and `io_thread` append and flush, and `fault` remembers a failed flush. `store`,
+//! `reclaim` and `rewrite` implement the public interface. `read_only` keeps a store readable when its
+//! filesystem refuses writes.
 //!
 //! This crate does not read metadata. It frees a chunk only with a [permit](quorumfs_planner::gate::Discard),
 //! or once it has written the same chunk again itself.
@@ -27,12 +28,14 @@ mod fault;
 mod index;
 mod io_thread;
 mod options;
+mod places;
 mod quarantine;
 mod read_only;
 mod reclaim;
 mod record;
 mod rewrite;
 mod salvage;
+mod saved_index;
 mod scan;
 mod segment;
 mod store;

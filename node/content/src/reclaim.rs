@@ -34,6 +34,7 @@ use quorumfs_proto::{ChunkId, Sha256};
 use super::error::{ContentError, cannot};
 use super::index::Removed;
 use super::record::PAGE_ALIGNED_FROM_BYTES;
+use super::saved_index;
 use super::segment::{Sealing, Segment, holes, is_in_hole, punch};
 use super::store::ContentStore;
 
@@ -206,6 +207,7 @@ impl ContentStore {
         short_of_space: bool,
     ) -> Result<Marked, ContentError> {
         let file = self.file(&segment)?;
+        saved_index::invalidate(&self.writer, &segment, &file)?;
         let (table, sealing) = segment.list_dead(&file, positions)?;
         let frees_all = sealing == Sealing::Sealed || short_of_space;
         let is_large = |index: usize| table.entries[index].length >= PAGE_ALIGNED_FROM_BYTES;
@@ -298,6 +300,10 @@ impl ContentStore {
             removal.freed_bytes += bytes;
         }
         if removal.segments > 0 {
+            // A disk that has been drained must look empty.
+            if self.index.is_empty() {
+                saved_index::remove(&self.writer.directory)?;
+            }
             self.writer.flush_directory()?;
         }
         Ok(removal)

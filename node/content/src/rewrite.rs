@@ -21,9 +21,11 @@ use quorumfs_blocks::disk::Punching;
 use quorumfs_proto::ChunkId;
 
 use super::error::ContentError;
-use super::index::{RecordLocation, Removed};
+use super::index::Removed;
+use super::places::RecordLocation;
 use super::reclaim::allocated_bytes;
 use super::record::{Entry, Footer};
+use super::saved_index;
 use super::segment::Segment;
 use super::store::ContentStore;
 
@@ -83,8 +85,8 @@ impl ContentStore {
     }
 
     /// Moves about `budget_bytes` of records out of the segments with the largest share of waste. Also
-    /// punches the holes that were postponed, and in a quiet store frees most of the preallocated space.
-    /// Blocks.
+    /// punches the holes that were postponed, saves an outdated index, and in a quiet store frees most of the
+    /// preallocated space. Blocks.
     pub fn rewrite_sparse(&self, budget_bytes: u64, activity: Activity) -> Result<Rewritten, ContentError> {
         self.writer.fault.check()?;
         let _one_at_a_time = self.reclaim.lock();
@@ -118,6 +120,13 @@ impl ContentStore {
             // The next step needs the space that this one has freed.
             self.writer.disk.note_freed();
             self.writer.disk.refresh();
+        }
+        // The draft must not take the space that deletions need.
+        if saved_index::is_outdated(&self.index)
+            && self.writer.space()?.available_bytes > 2 * self.index.resident_bytes()
+            && let Err(error) = saved_index::save(&self.writer)
+        {
+            tracing::warn!(%error, "cannot save the index, so the next start takes longer");
         }
         Ok(done)
     }

@@ -58,6 +58,17 @@ pub enum SegmentState {
     Sealed(Footer),
 }
 
+/// Whether a saved index describes a segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Saved {
+    /// None does: the segment is new, or its modification time has changed durably since.
+    No,
+    /// The saved index that this process knows does not, but an earlier one may.
+    Perhaps,
+    /// The saved index does, as long as the file has this modification time, in nanoseconds since 1970.
+    At(i64),
+}
+
 /// A segment in use.
 #[derive(Debug)]
 pub struct Segment {
@@ -71,6 +82,8 @@ pub struct Segment {
     /// Whether the table lists records that failed their check at opening. A footer would vouch for them, so
     /// sealing leaves padding behind it, which makes the next opening ignore it and scan the segment again.
     pub has_torn_records: bool,
+    /// Changes only under the store's lock for discards.
+    pub saved: Mutex<Saved>,
     live_records: AtomicU32,
     live_bytes: AtomicU64,
     flushed: AtomicU64,
@@ -107,6 +120,7 @@ impl Segment {
             path,
             state: Mutex::new(state),
             has_torn_records: false,
+            saved: Mutex::new(Saved::No),
             live_records: AtomicU32::new(0),
             live_bytes: AtomicU64::new(0),
             flushed: AtomicU64::new(flushed),
@@ -209,7 +223,15 @@ impl Segment {
 
     /// Whether the segment has its footer.
     pub fn is_sealed(&self) -> bool {
-        matches!(*self.state.lock(), SegmentState::Sealed(_))
+        self.footer().is_some()
+    }
+
+    /// Returns the footer of a sealed segment.
+    pub fn footer(&self) -> Option<Footer> {
+        match *self.state.lock() {
+            SegmentState::Sealed(footer) => Some(footer),
+            SegmentState::Open(_) => None,
+        }
     }
 
     /// Flushes the segment, which ends at `end`, and seals it if its footer can be written now.

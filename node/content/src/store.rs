@@ -24,14 +24,16 @@ use quorumfs_runtime::file_reads::{Source, read_from, start_reading};
 
 use super::error::{ContentError, Stopped, cannot};
 use super::fault::Fault;
-use super::index::{Index, RecordLocation};
+use super::index::Index;
 use super::io_thread::IoThread;
 use super::options::{ContentOptions, Unlisted};
+use super::places::RecordLocation;
 use super::quarantine::{Unreadable, quarantine_directory, quarantined_files};
 use super::read_only::{inspect_segment, open_for_marks};
-use super::record::{Mark, PAGE_ALIGNED_FROM_BYTES, RecordHeader, SEGMENT_HEADER_BYTES};
+use super::record::{PAGE_ALIGNED_FROM_BYTES, RecordHeader, SEGMENT_HEADER_BYTES};
+use super::saved_index::{self, Listed};
 use super::scan::{Condition, has_intact_header, open_segment};
-use super::segment::{Segment, drop_cached, parse_file_name};
+use super::segment::{Saved, Segment, drop_cached, parse_file_name};
 use super::writer::{Appended, OpenSegment, SegmentWriter, Space};
 
 /// Maximum attempts to read a chunk, which may move during a read if its segment is rewritten.
@@ -47,6 +49,8 @@ const SEGMENT_BYTES_MAX: u64 = 4 << 30;
 pub struct OpenReport {
     /// Segments in use.
     pub segments: u64,
+    /// Segments among them that the saved index describes, and that were therefore not read.
+    pub described_segments: u64,
     /// Segments among them without a usable footer, which were scanned.
     pub scanned_segments: u64,
     /// Segments whose header does not match its checksum.
@@ -127,7 +131,8 @@ impl ContentStore {
     /// # Errors
     /// [`ContentError::UnknownVersion`].
     pub fn require_known_format(directory: &Path) -> Result<(), ContentError> {
-        for (_, _, path) in list_segments(directory).unwrap_or_default() {
+        for (_, _, path) in saved_index::undescribed(directory, list_segments(directory).unwrap_or_default())
+        {
             let header = File::open(&path).map(|file| has_intact_header(&file, &path));
             if let Ok(Err(later @ ContentError::UnknownVersion { .. })) = header {
                 return Err(later);
@@ -169,7 +174,7 @@ impl ContentStore {
         options.segment_bytes = options
             .segment_bytes
             .clamp(SEGMENT_HEADER_BYTES, SEGMENT_BYTES_MAX);
-        let (folder, listed) = open_and_list(directory, options.unlisted)?;
+        let (folder, mut listed) = open_and_list(directory, options.unlisted)?;
         let fault = Fault::new(marker);
         let is_read_only = fault.detect_read_only();
         let open = if is_read_only {
@@ -179,16 +184,18 @@ impl ContentStore {
         };
         let disk = marker.map_or_else(|| Disk::of(directory), |_| Disk::without_quota(directory));
         let disk = disk.map_err(cannot("inspect", directory))?;
-        let mut report = OpenReport::default();
-        let mut next_sequence = 0;
-        let index = Arc::new(Index::default());
+        let next_sequence = listed.last().map_or(0, |(sequence, ..)| sequence + 1);
+        let index = Arc::new(saved_index::load(directory, &mut listed, steps));
+        let mut report = OpenReport {
+            described_segments: index.segments().len() as u64,
+            ..OpenReport::default()
+        };
         let mut full = Vec::new();
-        let mut entries = Vec::new();
+        let mut superseded = Vec::new();
         let mut torn = Vec::new();
         let mut unreadable = Vec::new();
         for (sequence, salt, path) in listed {
             steps.fetch_add(1, Ordering::Relaxed);
-            next_sequence = sequence + 1;
             let found = match open(path.clone(), sequence, salt) {
                 Err(error) if error.is_corruption() => {
                     unreadable.push(Unreadable { path, salt, error });
@@ -211,6 +218,7 @@ impl ContentStore {
                      power failure, and `quorumfs status` shows whether a file needs them"
                 );
             }
+            let mut entries = Vec::new();
             for entry in found.table.live() {
                 let position = entry.layout().position;
                 let is_torn = failed
@@ -220,7 +228,9 @@ impl ContentStore {
                 list.push((entry.id, RecordLocation::new(sequence, entry)));
             }
             let segment = Arc::new(found.segment);
+            *segment.saved.lock() = Saved::Perhaps;
             index.add_segment(Arc::clone(&segment));
+            superseded.extend(index.add_found(entries));
             if !segment.is_sealed() {
                 full.push(OpenSegment {
                     segment,
@@ -232,7 +242,6 @@ impl ContentStore {
                 });
             }
         }
-        let mut superseded = index.rebuild(entries);
         for (id, place) in &torn {
             superseded.extend(index.insert_quarantined(*id, *place));
         }
@@ -453,7 +462,7 @@ impl ContentStore {
     /// Returns up to `max` ids above `after`, ascending, including chunks that are appended and not yet
     /// flushed.
     pub fn ids_after(&self, after: Option<ChunkId>, max: usize) -> Vec<ChunkId> {
-        self.index.ids_after(after, max)
+        Vec::from_iter(self.index.rows_after(after, max).into_iter().map(|(id, _)| id))
     }
 
     /// Returns the number of chunks and the bytes of their payloads.
@@ -592,9 +601,6 @@ impl ContentStore {
     }
 }
 
-/// A segment's sequence, salt and path.
-type Listed = (u32, u64, PathBuf);
-
 /// Opens and locks the directory, and lists its segments. A directory that cannot be listed is quarantined if
 /// other nodes have its data, which is then fetched into an empty one.
 fn open_and_list(directory: &Path, unlisted: Unlisted) -> Result<(File, Vec<Listed>), ContentError> {
@@ -695,7 +701,8 @@ fn read_blocks(
     Ok((header.sha256, range))
 }
 
-/// Returns the header of the live record at `place`, and the CRCs of all its blocks.
+/// Returns the header of the record at `place`, and the CRCs of all its blocks. Its mark is ignored: a power
+/// failure during a discard may keep the dead mark, but not the change of the footer, and the chunk reappears.
 fn read_header(
     id: ChunkId,
     segment: &Segment,
@@ -705,7 +712,7 @@ fn read_header(
     let layout = place.layout();
     let head = read_exact(id, segment, read, layout.position, layout.head_bytes())?;
     RecordHeader::decode(&head, segment.salt, layout.position)
-        .filter(|(header, _)| header.id == id && header.layout == layout && header.mark == Mark::Live)
+        .filter(|(header, _)| header.id == id && header.layout == layout)
         .ok_or(ContentError::Corrupt {
             id,
             what: "its header does not match its checksum",

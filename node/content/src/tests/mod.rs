@@ -6,6 +6,7 @@ mod disk_full;
 mod filesystems;
 mod memory;
 mod model;
+mod power_cuts;
 mod store;
 mod whole;
 

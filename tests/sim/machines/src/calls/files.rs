@@ -103,8 +103,20 @@ replace! {
         }
         Ok(0)
     };
-    fn fsync(of: c_int) -> c_int where is_simulated(of) => |call| flush(call, of);
-    fn fdatasync(of: c_int) -> c_int where is_simulated(of) => |call| flush(call, of);
+    fn futimens(of: c_int, times: *const libc::timespec) -> c_int where is_simulated(of) => |call| {
+        inode(call, of)?.modified_s += 1;
+        Ok(0)
+    };
+    fn fsync(of: c_int) -> c_int where is_simulated(of) => |call| {
+        let (disk, number) = find_open(call, of)?;
+        let modified_s = call.disks[disk].inode(number).modified_s;
+        flush(call, of, move |world| world.disks[disk].inode(number).flushed_modified_s = modified_s)
+    };
+    fn fdatasync(of: c_int) -> c_int where is_simulated(of) => |call| flush(call, of, |_| {});
+    fn syncfs(of: c_int) -> c_int where is_simulated(of) => |call| {
+        let (disk, _) = find_open(call, of)?;
+        flush(call, of, move |world| world.disks[disk].flush_all())
+    };
     // A machine has only one process, so locks never conflict.
     fn flock(of: c_int, operation: c_int) -> c_int where is_simulated(of) => |_| Ok(0);
     // These calls give no guarantees, so they can be ignored.
@@ -209,6 +221,7 @@ fn describe(call: &mut Call, at: c_int, name: &Path, status: &mut libc::statx) -
     status.stx_mode = inode.mode as u16;
     status.stx_nlink = inode.has_name.into();
     status.stx_size = inode.length;
+    status.stx_mtime.tv_sec = inode.modified_s;
     status.stx_blksize = PAGE_BYTES as u32;
     status.stx_blocks = inode.allocated_pages * PAGE_BYTES as u64 / 512;
     Ok(0)
@@ -290,9 +303,12 @@ fn write_at(call: &mut Call, to: c_int, offset: u64, bytes: &[u8]) -> Reply {
     call.disks[disk].write(number, offset, bytes)
 }
 
-fn flush(call: &mut Call, descriptor: c_int) -> Reply {
+fn flush(call: &mut Call, descriptor: c_int, then: impl FnOnce(&mut World) + Send + 'static) -> Reply {
     let thread = call.caller.thread;
-    begin_flush(call, descriptor, 0..u64::MAX, move |world| world.wake(thread))?;
+    begin_flush(call, descriptor, 0..u64::MAX, move |world| {
+        then(world);
+        world.wake(thread);
+    })?;
     call.wait(None);
     Ok(0)
 }
