@@ -62,7 +62,7 @@
 //! - `leadership`: estimates the round trip to a majority, and transfers leadership to a better node.
 //! - `members`: detects a foreign cluster, changed addresses, and this node's removal.
 //! - `membership-promotions`: chooses the voters, and removes members.
-//! - `metadata-check`: verifies all metadata blocks.
+//! - `metadata-check`, `metadata-shrinking`: verify all metadata blocks, and free those of deleted rows.
 //! - `metrics-samples`, `metrics-summary`: compute current rates, and log a periodic summary.
 //! - `notifications`, `cluster-notifications`: send changes of health to the node's and the cluster's
 //!   webhook.

@@ -7,7 +7,7 @@
 //! - [`health`] probes the members and collects their reports, and [`clock`] queries time servers.
 //! - [`replication`] places chunks and transfers them between nodes. It defines the [`replication::Context`]
 //!   of all components.
-//! - [`config`] has the node's settings.
+//! - [`config`] has the node's settings, and [`routine`] the interval of the jobs that read all metadata.
 //!
 //! This crate knows nothing of clients' requests, leases or the APIs.
 
@@ -21,3 +21,4 @@ pub mod logging;
 pub mod membership;
 mod rate;
 pub mod replication;
+pub mod routine;

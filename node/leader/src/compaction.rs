@@ -33,6 +33,7 @@ use super::write::WritePath;
 use crate::metrics::Metrics;
 use quorumfs_node_cluster::health::HealthMonitor;
 use quorumfs_node_cluster::replication::Context;
+use quorumfs_node_cluster::routine;
 
 /// Interval between checks for work.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -43,9 +44,6 @@ const REST_MIN: Duration = Duration::from_secs(4);
 const REST_PER_SURVEY: u32 = 20;
 /// The same while space is short.
 const SHORT_REST_PER_SURVEY: u32 = 4;
-/// Interval of surveys in a cluster that changes without releasing parts of chunks. They find fragmented
-/// files without a mark.
-const ROUTINE_INTERVAL: Duration = Duration::from_hours(1);
 /// The pause after a move, as a multiple of its duration, while clients are working or a link is slow.
 /// Otherwise the pause is as long as the move.
 const YIELDING_PAUSE: u32 = 7;
@@ -113,10 +111,12 @@ struct Baseline {
 }
 
 impl Baseline {
-    fn is_outdated_by(&self, now: &Baseline) -> bool {
+    /// A cluster that changes without releasing parts of chunks is surveyed at the `routine` interval, which
+    /// finds fragmented files without a mark.
+    fn is_outdated_by(&self, now: &Baseline, routine: Duration) -> bool {
         now.partial_releases != self.partial_releases
             || (now.has_spare_space && !self.has_spare_space)
-            || (now.index != self.index && self.at.elapsed() >= ROUTINE_INTERVAL)
+            || (now.index != self.index && self.at.elapsed() >= routine)
     }
 }
 
@@ -202,7 +202,10 @@ impl Compactor {
                 has_spare_space: self.spare_bytes() > 0,
             }
         };
-        schedule.is_settled &= schedule.baseline.is_some_and(|then| !then.is_outdated_by(&now));
+        let interval = self.context().routine.interval(routine::INTERVAL_MIN);
+        schedule.is_settled &= schedule
+            .baseline
+            .is_some_and(|then| !then.is_outdated_by(&now, interval));
         schedule.is_settled &= !schedule.left.expire();
         let after = schedule.last_file;
         let mut marked = Vec::new();

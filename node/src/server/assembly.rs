@@ -10,6 +10,7 @@ use quorumfs_node_cluster::config::Config;
 use quorumfs_node_cluster::health::HealthMonitor;
 use quorumfs_node_cluster::integrity::audit::Auditor;
 use quorumfs_node_cluster::integrity::repair::Repair;
+use quorumfs_node_cluster::integrity::shrink;
 use quorumfs_node_cluster::integrity::sweep::Sweeper;
 use quorumfs_node_cluster::membership::bootstrap::watch_members;
 use quorumfs_node_cluster::membership::changes::MembershipChanges;
@@ -56,6 +57,7 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
     let repair = Repair::start(context, &recovery, config);
     let sweeper = Sweeper::start(context, &repair, Duration::from_secs(config.sweep_interval_s));
     start_mover(context, repair.clone());
+    shrink::start(context);
     let receivers = (
         Arc::new(Mutex::new(state.applied)),
         recovery.clone(),

@@ -8,8 +8,8 @@
 //!
 //! A normal pass examines only the chunks that sessions have moved past since the previous pass ([`marks`]).
 //! A full pass runs whenever something may have been missed: after startup, a Raft snapshot installation, a
-//! queue overflow or a failed deletion. One also runs at least hourly, to catch replicas that arrived late.
-//! Passes work in pages, with pauses, on blocking threads.
+//! queue overflow or a failed deletion. One also runs at the [`routine`] interval, to catch replicas that
+//! arrived late. Passes work in pages, with pauses, on blocking threads.
 //!
 //! Segments whose dead records still occupy space are compacted at a limited rate, and more thoroughly once
 //! the chunk store is quiet. Compaction moves every stored record, whether or not it is referenced.
@@ -32,6 +32,7 @@ use tracing::{debug, info, warn};
 use self::marks::{ENDED, Marks, Progress, Stretch};
 use super::repair::Repair;
 use crate::replication::Context;
+use crate::routine;
 use quorumfs_content::{Activity, ContentError, Rewritten};
 use quorumfs_metadata::{Failure, SessionRecord, View};
 
@@ -56,10 +57,8 @@ const REWRITE_BYTES_PER_S: u64 = 16 << 20;
 const PAGE_CHUNKS: usize = 4096;
 /// A pass uses at most a quarter of one thread.
 const PASS_TIME_PARTS: u32 = 4;
-/// Maximum time between full passes.
-const COMPLETE_INTERVAL: Duration = Duration::from_secs(3600);
-/// Maximum number of passes between full passes. With a short sweep interval, more replicas arrive too late
-/// for their pass.
+/// Maximum number of passes between full passes while the metadata is small. With a short sweep interval,
+/// more replicas arrive too late for their pass.
 const COMPLETE_AFTER_PASSES: u32 = 60;
 /// Maximum number of freed chunks that are checked again for late replicas. Any others wait for a full pass.
 const FREED_REMEMBERED_MAX: usize = 64 << 10;
@@ -365,7 +364,8 @@ impl Sweeper {
     async fn pass(&self, passes: &mut Passes) -> anyhow::Result<u64> {
         let began = Instant::now();
         let (marks, misses) = self.marks_and_misses().await?;
-        let interval = COMPLETE_INTERVAL.min(self.interval * COMPLETE_AFTER_PASSES);
+        let usual = routine::INTERVAL_MIN.min(self.interval * COMPLETE_AFTER_PASSES);
+        let interval = self.context.routine.interval(usual);
         let complete = passes
             .complete
             .is_none_or(|(began, missed_then)| missed_then != misses || began.elapsed() >= interval);

@@ -16,6 +16,7 @@ use quorumfs_runtime::Tasks;
 use super::peers::PeerChunks;
 use super::placement::Placement;
 use crate::command_clock::CommandClock;
+use crate::routine::Routine;
 use quorumfs_node_storage::Disks;
 
 /// Maximum wait to learn the commit index and to apply up to it.
@@ -40,6 +41,8 @@ pub struct Context {
     pub placement: Arc<Placement>,
     /// The source of the commands' timestamps.
     pub stamps: CommandClock,
+    /// The interval of the jobs that read all metadata.
+    pub routine: Routine,
     /// The node's background tasks.
     pub tasks: Arc<Tasks>,
 }
@@ -58,6 +61,7 @@ impl Context {
             peers: Arc::new(PeerChunks::new(transport.clone())),
             placement: Placement::start(&tasks, consensus.clone(), metadata.clone()),
             stamps: CommandClock::new(move || stamped.last_stamp()),
+            routine: Routine::default(),
             consensus,
             metadata,
             content,

@@ -5,6 +5,7 @@ use std::ops::Bound;
 use quorumfs_proto::codec::DecodeError;
 
 use super::MetadataStore;
+use super::overlay::Base;
 use super::raft_snapshot::has_valid_checksum;
 use crate::fault::StorageFault;
 use crate::tables::Table;
@@ -36,18 +37,34 @@ impl MetadataStore {
     /// # Errors
     /// The first [`StorageFault`] encountered.
     pub fn check(&self, from: Option<CheckCursor>, bytes_max: u64) -> Result<Checked, StorageFault> {
-        let base = self.base();
+        let checked = self.base().visit(from, bytes_max, |_, _, _| {})?;
+        if checked.next.is_none() {
+            self.commit_nothing()?;
+        }
+        Ok(checked)
+    }
+}
+
+impl Base {
+    /// Verifies about `bytes_max` bytes of rows, and passes the table, key and value of each to `visit`.
+    pub(super) fn visit(
+        &self,
+        from: Option<CheckCursor>,
+        bytes_max: u64,
+        mut visit: impl FnMut(Table, &[u8], &[u8]),
+    ) -> Result<Checked, StorageFault> {
         let (first, mut after) = from.map_or((0, None), |cursor| (cursor.table, Some(cursor.after)));
         let mut checked = Checked::default();
         for (at, table) in Table::ALL.iter().enumerate().skip(first) {
-            base.database().guarded(|| {
+            self.database().guarded(|| {
                 let begin = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-                let rows = base.table(*table).range_owned((begin, Bound::Unbounded))?;
+                let rows = self.table(*table).range_owned((begin, Bound::Unbounded))?;
                 for row in rows {
                     let (key, value) = row?;
                     if !has_valid_checksum(value.value()) {
                         return Err(DecodeError::Checksum { what: "a row" }.into());
                     }
+                    visit(*table, key.value(), value.value());
                     checked.rows += 1;
                     checked.bytes += (key.value().len() + value.value().len()) as u64;
                     if checked.bytes >= bytes_max {
@@ -65,7 +82,6 @@ impl MetadataStore {
             }
             after = None;
         }
-        self.commit_nothing()?;
         Ok(checked)
     }
 }

@@ -2,14 +2,24 @@
 //! rename durable.
 
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use quorumfs_blocks::disk::Disk;
 
 use crate::fault::StorageFault;
 
-/// The file name suffix for a Raft snapshot that is being received. A number follows it.
+/// The file name suffix for a Raft snapshot that is being received, or a smaller copy. A number follows it.
 pub(crate) const INSTALLATION: &str = "install-";
+
+/// A file that is removed on drop, unless it has been renamed.
+pub(super) struct TemporaryFile(pub(super) PathBuf);
+
+impl Drop for TemporaryFile {
+    fn drop(&mut self) {
+        // A file that cannot be removed now is removed when the store is opened next.
+        let _ = remove_leftover(&self.0);
+    }
+}
 
 pub(crate) fn remove_unfinished_installations(path: &Path) -> Result<(), StorageFault> {
     let prefix = path.with_added_extension(INSTALLATION);

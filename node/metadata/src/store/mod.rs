@@ -5,8 +5,8 @@
 //! - The database always holds the complete state at some log index, because one durable transaction writes
 //!   both the frozen overlay and that index.
 //! - Views are consistent: all layers change together under the `state` lock, which is held only briefly.
-//! - Only one flush or snapshot installation runs at a time (`flushing`). Applies and views do not wait for
-//!   it.
+//! - Only one flush, snapshot installation or step of [`shrink`] runs at a time (`flushing`). Applies and
+//!   views do not wait for it.
 //!
 //! Commits use redb's `Immediate` durability and quick repair, so the file opens after a crash without a full
 //! scan. redb cannot recover from a full disk during a commit, so a flush starts only if the free space is at
@@ -18,11 +18,12 @@ mod digest;
 mod files;
 pub(crate) mod overlay;
 pub(crate) mod raft_snapshot;
+mod shrink;
 pub(crate) mod summary;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use quorumfs_blocks::disk::reserve::FLUSH_MARGIN_BYTES;
@@ -32,9 +33,11 @@ use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
 use self::database::{CorruptionSignal, Database};
 use self::files::{
-    remove_leftover, remove_unfinished_installations, require_space, sync_directory_of, sync_file,
+    INSTALLATION, TemporaryFile, remove_leftover, remove_unfinished_installations, require_space,
+    sync_directory_of, sync_file,
 };
 use self::overlay::{Base, Layers, Overlay};
+use self::shrink::Shrinking;
 use self::summary::Summary;
 use super::command::{Applied, LogCommand};
 use super::fault::StorageFault;
@@ -81,8 +84,8 @@ pub struct MetadataStore {
     path: PathBuf,
     options: MetadataOptions,
     state: Mutex<StoreState>,
-    flushing: Mutex<()>,
-    /// The number in the file name of the next Raft snapshot that is received.
+    flushing: Mutex<Shrinking>,
+    /// The number in the name of the next file that is to replace the database.
     installations: AtomicU64,
     corruption: CorruptionSignal,
 }
@@ -136,7 +139,7 @@ impl MetadataStore {
             path: path.to_path_buf(),
             options,
             state: Mutex::new(StoreState::open(Arc::new(database))?),
-            flushing: Mutex::new(()),
+            flushing: Mutex::default(),
             installations: AtomicU64::new(0),
             corruption,
         })
@@ -240,7 +243,7 @@ impl MetadataStore {
     /// [`StorageFault::NoSpace`] if the disk has too little space; nothing was written then. Any other fault
     /// is fatal.
     pub fn flush(&self) -> Result<Position, StorageFault> {
-        let _one_at_a_time = self.flushing.lock();
+        let mut shrinking = self.flushing.lock();
         let (frozen, position, database) = {
             let state = self.state.lock();
             let Some(frozen) = state.view.layers.frozen.clone() else {
@@ -252,7 +255,7 @@ impl MetadataStore {
                 state.view.layers.base.database().clone(),
             )
         };
-        self.check_space(&frozen)?;
+        self.prepare_flush(&mut shrinking, &frozen)?;
         write_rows(&database, &frozen)?;
         let base = Arc::new(Base::open(database)?);
         let replaced = {
@@ -284,6 +287,18 @@ impl MetadataStore {
     /// Returns the durable state of the database.
     fn base(&self) -> Arc<Base> {
         self.state.lock().view.layers.base.clone()
+    }
+
+    /// Returns a new name beside the database.
+    fn temporary_file(&self) -> TemporaryFile {
+        let number = self.installations.fetch_add(1, Ordering::Relaxed);
+        TemporaryFile(self.path.with_added_extension(format!("{INSTALLATION}{number}")))
+    }
+
+    /// Reports the corruption of a `database` that replaces the present one.
+    fn adopt_corruption_of(&self, database: &Database) {
+        let signal = self.corruption.clone();
+        database.corruption().listen(move |what| signal.raise(what));
     }
 
     /// Makes a batch visible.

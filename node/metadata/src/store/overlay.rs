@@ -13,7 +13,7 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use imbl::ordmap::RangedIter;
 use imbl::shared_ptr::DefaultSharedPtr;
-use redb::{AccessGuard, ReadOnlyTable, ReadableTable as _};
+use redb::{AccessGuard, ReadOnlyTable, ReadableTable as _, ReadableTableMetadata as _};
 
 use super::database::Database;
 use crate::fault::StorageFault;
@@ -119,6 +119,12 @@ impl Base {
 
     pub(crate) fn database(&self) -> &Arc<Database> {
         &self.database
+    }
+
+    /// Returns the number of rows, without reading them.
+    pub(crate) fn row_count(&self) -> Result<u64, StorageFault> {
+        let counts = self.tables.iter().map(|table| Ok(table.len()?));
+        self.database.guarded(|| counts.sum())
     }
 
     pub(crate) fn table(&self, table: Table) -> &ReadOnlyTable<&'static [u8], &'static [u8]> {

@@ -11,18 +11,15 @@
 //! removed at the next start.
 
 use std::ops::Bound;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use quorumfs_blocks::disk::reserve::FLUSH_MARGIN_BYTES;
 use quorumfs_blocks::disk::within_quota;
 use quorumfs_proto::codec::DecodeError;
-use redb::ReadableTableMetadata as _;
 
 use super::database::Database;
-use super::files::{INSTALLATION, remove_leftover, require_space, sync_directory_of, sync_file};
+use super::files::{TemporaryFile, require_space, sync_directory_of, sync_file};
 use super::overlay::Base;
 use super::{MetadataStore, StoreState};
 use crate::fault::StorageFault;
@@ -41,14 +38,13 @@ impl MetadataStore {
 
     /// Begins to receive a Raft snapshot into a new file beside the database.
     pub fn begin_install(&self) -> Result<Installation, StorageFault> {
-        let number = self.installations.fetch_add(1, Ordering::Relaxed);
-        let path = self.path.with_added_extension(format!("{INSTALLATION}{number}"));
+        let file = self.temporary_file();
         // Corruption in that file does not concern this state until it is installed.
-        let database = Database::create(&path, self.options.cache_bytes)?;
+        let database = Database::create(&file.0, self.options.cache_bytes)?;
         let installation = Installation {
             transaction: database.begin_durable()?,
             database,
-            file: TemporaryFile(path),
+            file,
             bytes: 0,
         };
         installation.check_space()?;
@@ -59,7 +55,8 @@ impl MetadataStore {
     /// have no batch open. Waits for a running flush, drops the overlays, and durably renames the new file
     /// over the old one, which needs no free space. Existing views keep the old state.
     pub fn install(&self, received: Received) -> Result<Position, StorageFault> {
-        let _no_flush = self.flushing.lock();
+        let mut shrinking = self.flushing.lock();
+        shrinking.forget_file();
         let Received {
             state: mut next,
             file,
@@ -68,13 +65,7 @@ impl MetadataStore {
             .map_err(StorageFault::io("put the snapshot in place"))?;
         sync_directory_of(&self.path)?;
         let position = next.durable_position.clone();
-        let signal = self.corruption.clone();
-        next.view
-            .layers
-            .base
-            .database()
-            .corruption()
-            .listen(move |what| signal.raise(what));
+        self.adopt_corruption_of(next.view.layers.base.database());
         let replaced = {
             let mut state = self.state.lock();
             next.freezes = state.freezes + 1;
@@ -111,10 +102,7 @@ impl RaftSnapshot {
 
     /// Returns the number of rows, without reading them.
     pub fn row_count(&self) -> Result<u64, StorageFault> {
-        let counts = Table::ALL
-            .into_iter()
-            .map(|table| Ok(self.base.table(table).len()?));
-        self.base.database().guarded(|| counts.sum())
+        self.base.row_count()
     }
 
     /// Returns all rows, sorted by table and key, up to the first corrupt one.
@@ -247,14 +235,4 @@ pub(super) fn has_valid_checksum(value: &[u8]) -> bool {
     value
         .split_last_chunk::<4>()
         .is_some_and(|(body, crc)| crc32c::crc32c(body) == u32::from_le_bytes(*crc))
-}
-
-/// A file that is removed on drop, unless it has been renamed.
-struct TemporaryFile(PathBuf);
-
-impl Drop for TemporaryFile {
-    fn drop(&mut self) {
-        // A file that cannot be removed now is removed when the store is opened next.
-        let _ = remove_leftover(&self.0);
-    }
 }

@@ -32,6 +32,7 @@ mod retained;
 mod rewriting;
 mod scopes;
 mod scripts;
+mod shrinking;
 mod signatures;
 mod snapshot_locks;
 mod snapshots;

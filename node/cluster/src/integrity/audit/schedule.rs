@@ -39,7 +39,10 @@ pub struct AuditState {
 /// The schedule of audits.
 #[derive(Debug)]
 pub struct Schedule {
+    /// The configured interval.
     interval: Duration,
+    /// The interval of audits without a cause, which is longer if the metadata is large.
+    pub routine_interval: Duration,
     /// The term in which this node is the leader, and the time at which it took over.
     leads_since: Option<(u64, Instant)>,
     began: Instant,
@@ -55,6 +58,7 @@ impl Schedule {
     pub fn new(interval: Duration, now: Instant) -> Schedule {
         Schedule {
             interval,
+            routine_interval: interval,
             leads_since: None,
             began: now,
             seen: None,
@@ -97,7 +101,7 @@ impl Schedule {
             || match self.leads_since {
                 Some((_, since)) => {
                     let last = seen_at.max(self.stepped).unwrap_or(self.began);
-                    now.duration_since(last) >= self.interval
+                    now.duration_since(last) >= self.routine_interval
                         || now.duration_since(since) >= AFTER_CHANGE && not_compared_since(since)
                 }
                 None => now.duration_since(self.began) >= AFTER_START && seen_at.is_none(),

@@ -10,8 +10,8 @@
 //! (dead or intact on its assigned nodes), or under repair. A chunk under repair is reported as unrepairable
 //! if every node has responded and none has an intact replica.
 //!
-//! The metadata is scrubbed at startup and then hourly, at the same rate. The aim is to find corruption
-//! before a query does, so that the node can be rebuilt while its peers are still intact.
+//! The metadata is scrubbed at startup and then at the [`routine`] interval, at the same rate. The aim is to
+//! find corruption before a query does, so that the node can be rebuilt while its peers are still intact.
 
 mod bad_replicas;
 mod damage_file;
@@ -43,6 +43,7 @@ use crate::replication::names::FileNameCache;
 use crate::replication::recovery::Recovery;
 use crate::replication::recovery::ledger::Totals;
 use crate::replication::{Context, ReplicaCheck};
+use crate::routine;
 use quorumfs_content::{ContentError, Quarantined};
 use quorumfs_metadata::ChunkRecord;
 use quorumfs_runtime::wall_clock::unix_ms;
@@ -70,8 +71,8 @@ const SALVAGE_INTERVAL: Duration = Duration::from_secs(10);
 const CALM_PROBES: u64 = 12;
 /// Maximum time until a change of the disks' errors is stored.
 const RECORD_INTERVAL: Duration = Duration::from_secs(10);
-/// Time from the end of one check of the metadata to the start of the next.
-const METADATA_INTERVAL: Duration = Duration::from_secs(3600);
+/// The most that one slice counts toward the cost of a check, in case the process was suspended in it.
+const METADATA_SLICE_TIME_MAX: Duration = Duration::from_secs(5);
 /// Bytes of rows read between two checks of the rate.
 const METADATA_SLICE_BYTES: u64 = 1 << 20;
 
@@ -207,7 +208,7 @@ impl Repair {
         context
             .tasks
             .worker("metadata-check", &repair)
-            .now_and_every(METADATA_INTERVAL)
+            .now_and_every(routine::INTERVAL_MIN)
             .start(Self::record_metadata_check);
         repair
     }
@@ -449,7 +450,9 @@ impl Repair {
             .context("cannot check the metadata on the disk")?;
         debug!(?check, "the metadata on the disk is intact");
         self.state.lock().metadata_check = Some(check);
-        Ok(Step::Idle)
+        Ok(Step::IdleFor(
+            self.context.routine.interval(routine::INTERVAL_MIN),
+        ))
     }
 
     async fn check_metadata(&self) -> anyhow::Result<MetadataCheck> {
@@ -457,6 +460,7 @@ impl Repair {
         let mut rows = 0;
         let mut bytes = 0;
         let mut from = None;
+        let mut reading = Duration::ZERO;
         loop {
             let metadata = self.context.metadata.clone();
             let began = Instant::now();
@@ -465,7 +469,11 @@ impl Repair {
             rows += read.rows;
             bytes += read.bytes;
             from = read.next;
+            reading += began.elapsed().min(METADATA_SLICE_TIME_MAX);
+            self.context.routine.record(reading, from.is_none());
             if from.is_none() {
+                let metadata = self.context.metadata.clone();
+                quorumfs_runtime::blocking(move || metadata.note_row_bytes(bytes)).await??;
                 return Ok(MetadataCheck {
                     unix_ms: unix_ms(),
                     rows,
