@@ -221,6 +221,15 @@ def start_confined(programs: Path, lan: Lan, addresses: list[str], members: str)
     return token
 
 
+def moosefs_settings(lan: Lan, name: str, **values: object) -> Path:
+    """Creates the data directory of a MooseFS server, and returns its settings file."""
+    (lan.data / name).mkdir()
+    values.update(WORKING_USER="root", WORKING_GROUP="root", DATA_PATH=lan.data / name)
+    file = lan.data / f"{name}.cfg"
+    file.write_text("".join(f"{key} = {value}\n" for key, value in values.items()))
+    return file
+
+
 def start_moosefs(lan: Lan, nodes: int, mounts: int = MOUNTS) -> None:
     """Starts one master and a chunk server on each node."""
 
@@ -228,13 +237,8 @@ def start_moosefs(lan: Lan, nodes: int, mounts: int = MOUNTS) -> None:
         (lan.data / name).write_text(text)
         return lan.data / name
 
-    def settings(name: str, **values: object) -> Path:
-        (lan.data / name).mkdir()
-        values.update(WORKING_USER="root", WORKING_GROUP="root", DATA_PATH=lan.data / name)
-        return write(f"{name}.cfg", "".join(f"{key} = {value}\n" for key, value in values.items()))
-
     hosts = [lan.add_host(number) for number in range(1, nodes + 1)]
-    master = settings("master", EXPORTS_FILENAME=write("exports", "* / rw,alldirs,admin,maproot=0:0\n"))
+    master = moosefs_settings(lan, "master", EXPORTS_FILENAME=write("exports", "* / rw,alldirs,admin,maproot=0:0\n"))
     shutil.copy("/var/lib/mfs/metadata.mfs.empty", lan.data / "master/metadata.mfs")
     lan.start(hosts[0], "mfsmaster", "-f", "-c", master, "start")
     lan.wait_for("the master", lambda: ":9420 " in output(hosts[0], "ss", "-ltn"))
@@ -242,7 +246,7 @@ def start_moosefs(lan: Lan, nodes: int, mounts: int = MOUNTS) -> None:
         (lan.data / f"disk-{number}").mkdir()
         disks = write(f"disks-{number}", f"{lan.data}/disk-{number}\n")
         addresses = {"MASTER_HOST": f"{NET}.1", "BIND_HOST": f"{NET}.{number}", "CSSERV_LISTEN_HOST": f"{NET}.{number}"}
-        own = settings(f"node-{number}", HDD_CONF_FILENAME=disks, **addresses)
+        own = moosefs_settings(lan, f"node-{number}", HDD_CONF_FILENAME=disks, **addresses)
         lan.start(host, "mfschunkserver", "-f", "-c", own, "start")
     clients = [lan.mount("mfsmount", "-f", "-H", f"{NET}.1") for _ in range(mounts)]
     output(clients[0], "mfssetgoal", "-r", REPLICAS, lan.mounts[0])

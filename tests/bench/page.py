@@ -40,13 +40,14 @@ class Row(NamedTuple):
     headline: str = ""
 
 
-TIME_UNITS = {"s", "ms", "median ms"}
+COST_UNITS = {"s", "ms", "median ms", "MB"}
 LINK_SHARE = "% of the links' limit"
 TITLES = {
     "services": "Databases and images",
     "loopback": "On loopback",
     "links": "On {mbit:g} Mbit/s links",
     "shell": "A source tree, {round_trip_ms:g} ms away",
+    "start": "A server with 20 TB",
     "hard-disk": "On modelled hard disks",
     "samba": "Through Samba",
 }
@@ -109,6 +110,11 @@ ROWS = {
         Row("watched_copy", "Copy into a watched directory", "s"),
         Row("sqlite_100", "100 SQLite transactions", "s"),
     ],
+    "start": [
+        Row("full_s", "Start after a crash", "s"),
+        Row("full_mb", "Peak memory", "MB"),
+        Row("mb_per_tb", "Memory per further TB", "MB"),
+    ],
 }
 # These parts are compared with ext4 instead of the peers, so the chart and the README omit them.
 ROWS_BESIDE_EXT4 = {
@@ -137,7 +143,7 @@ class Line(NamedTuple):
 
     def speedups(self) -> dict[str, float]:
         """Returns the speed of QuorumFS as a multiple of each peer's."""
-        exponent = -1 if self.row.unit in TIME_UNITS else 1
+        exponent = -1 if self.row.unit in COST_UNITS else 1
         peers = [peer for peer in PEERS if {peer, "quorumfs"} <= self.values.keys()]
         return {peer: (self.values["quorumfs"] / self.values[peer]) ** exponent for peer in peers}
 

@@ -4,6 +4,7 @@
 Each part (services, loopback, links, shell) runs on a fresh three-node cluster of each system, one cluster at a time. The results
 are saved to tests/bench/results.json after each cluster. A part that fails is shown as not measured, and the exit
 status is then 1. The parts hard-disk and samba compare QuorumFS with ext4 instead, and need no peers.
+The part start runs on one server, and omits CephFS, whose disks cannot be filled without payload.
 lan.py, services.py and beside_ext4.py list the Debian packages that they need.
 """
 
@@ -21,6 +22,7 @@ from pathlib import Path
 
 import page
 import services
+import start
 from daily import NODES, REPOSITORY, ROWS, TREES, prepare_tree, shell, time_limit
 from lan import MOUNTS, SYSTEMS, Lan, measure, network, start_system
 
@@ -101,6 +103,9 @@ def measure_part(part: str, system: str, programs: Path, settings: Settings, lim
     if part in page.ROWS_BESIDE_EXT4:
         both = measure_beside_ext4(part, programs, settings, limit_s)
         return {"version": version, "date": date, "machine": describe_machine(), "rows": rounded(both[system]), "ext4": rounded(both["ext4"])}
+    if part == "start":
+        rows = rounded(start.measure(system, programs, 1 if settings == SMOKE else start.TERABYTES))
+        return {"version": version, "date": date, "machine": describe_machine(), "rows": rows}
     work, mbit, distance_ms, mounts = {
         "services": (measure_services, services.FAST_MBIT, 0.0, services.MOUNTS),
         "loopback": (measure_loopback, 0, 0.0, 1),
@@ -143,7 +148,7 @@ def measure_all(arguments: argparse.Namespace, root: Path) -> bool:
 
     for part in parts:
         for system in systems:
-            if part in page.ROWS_BESIDE_EXT4 and system in page.PEERS:
+            if (part in page.ROWS_BESIDE_EXT4 and system in page.PEERS) or (part, system) == ("start", "cephfs"):
                 continue
             say(f"{part} on {system}")
             measured = results["parts"].setdefault(part, {})
