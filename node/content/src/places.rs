@@ -2,8 +2,8 @@
 //!
 //! The map consists of pages, in which each row stores only how it differs from a prediction: the next ID of
 //! the same session, directly behind the previous record, with the same length. The chunks of a large file
-//! thus take one or two bytes each, and a small file about five. A lookup decodes one page, and never waits
-//! for a disk, so any task may call it.
+//! thus take about a byte each, even if they arrive out of order, and a small file about five. A lookup decodes
+//! one page, and never waits for a disk, so any task may call it.
 //!
 //! Invariant: a page has at least one row, and its key is the ID of the first. The saved index stores rows in
 //! this encoding too, so a change needs a new version there.
@@ -19,9 +19,13 @@ use super::record::{Entry, Layout, UNIT_BYTES};
 const PAGE_ROWS_MAX: usize = 128;
 /// The memory of a page beside its rows: its key, its pointer, and the slack of the tree and the allocator.
 const PAGE_OVERHEAD_BYTES: usize = 72;
-/// A byte with this bit stands for as many rows as predicted as its other bits say. Any other byte has a bit
-/// for each field of one row whose difference from the prediction follows.
+/// A byte from here on stands for as many rows as predicted as its other bits say.
 const RUN: u8 = 0x80;
+/// A byte from here to [`RUN`] stands for one row that is near the prediction: it skips up to two IDs, and up
+/// to [`NEAR_RECORDS`] records of its length in either direction. A lower byte has a bit for each field of one
+/// row whose difference from the prediction follows.
+const NEAR: u8 = 0x20;
+const NEAR_RECORDS: u64 = 16;
 
 /// The location of a chunk's record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,6 +93,31 @@ fn after(row: &Row) -> Fields {
     ]
 }
 
+/// Returns the units between consecutive records like the `predicted` one.
+fn stride_of(predicted: Fields) -> u64 {
+    let layout = row_of(predicted).1.layout();
+    (layout.end() - layout.position) / UNIT_BYTES
+}
+
+/// Returns the row that the byte `tag` stands for, which is at least [`NEAR`].
+fn near(mut predicted: Fields, tag: u8) -> Fields {
+    let code = u64::from(tag - NEAR);
+    let records = (code % (2 * NEAR_RECORDS)).wrapping_sub(NEAR_RECORDS);
+    predicted[3] = predicted[3].wrapping_add(records.wrapping_mul(stride_of(predicted)));
+    predicted[1] = predicted[1].wrapping_add(code / (2 * NEAR_RECORDS));
+    predicted
+}
+
+/// Returns the byte that stands for `fields`, if they are near the `predicted` ones.
+fn near_tag(predicted: Fields, fields: Fields) -> Option<u8> {
+    let units = fields[3].wrapping_sub(predicted[3]).cast_signed();
+    let records = NEAR_RECORDS.checked_add_signed(units / stride_of(predicted).cast_signed())?;
+    let skipped = fields[1].wrapping_sub(predicted[1]);
+    let code = skipped.checked_mul(2 * NEAR_RECORDS)?.checked_add(records)?;
+    let tag = NEAR.checked_add(code.try_into().ok()?)?;
+    (tag < RUN && near(predicted, tag) == fields).then_some(tag)
+}
+
 /// Appends `rows` to `out`. The first is predicted to have the ID `first`.
 pub fn encode(first: ChunkId, rows: &[Row], out: &mut Vec<u8>) {
     let mut predicted = fields_of(&(first, RecordLocation::default()));
@@ -101,6 +130,10 @@ pub fn encode(first: ChunkId, rows: &[Row], out: &mut Vec<u8>) {
             _ if fields == predicted => {
                 out.push(RUN + 1);
                 run_at = Some(at);
+            }
+            _ if let Some(tag) = near_tag(predicted, fields) => {
+                out.push(tag);
+                run_at = None;
             }
             _ => {
                 out.push(0);
@@ -122,10 +155,14 @@ pub fn decode(first: ChunkId, mut bytes: &[u8]) -> impl Iterator<Item = Row> {
     std::iter::from_fn(move || {
         if run == 0 {
             let tag = *bytes.split_off_first()?;
-            run = if tag & RUN == 0 { 1 } else { (tag - RUN).max(1) };
-            for (field, value) in predicted.iter_mut().enumerate() {
-                if tag & RUN == 0 && tag & (1 << field) != 0 {
-                    *value = value.wrapping_add(take_difference(&mut bytes)?);
+            run = tag.saturating_sub(RUN).max(1);
+            match tag {
+                RUN.. => {}
+                NEAR..RUN => predicted = near(predicted, tag),
+                _ => {
+                    for field in (0..predicted.len()).filter(|field| tag & (1 << field) != 0) {
+                        predicted[field] = predicted[field].wrapping_add(take_difference(&mut bytes)?);
+                    }
                 }
             }
         }

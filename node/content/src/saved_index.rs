@@ -6,7 +6,7 @@
 //! - The file describes a segment only while that has the recorded name, length and modification time. A copy
 //!   from any earlier time is therefore as safe as the newest.
 //! - Before a record of a described segment is marked dead, a new modification time is on disk.
-//! - A segment is described only once all of it is on disk, including its trailer.
+//! - Only sealed segments are described, whose records and table are on disk.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
@@ -147,6 +147,8 @@ pub fn undescribed(directory: &Path, mut listed: Vec<Listed>) -> Vec<Listed> {
 /// Returns an index of the `listed` segments that the saved one describes, and leaves only the others in the
 /// list. Increases `steps` as it makes progress.
 pub fn load(directory: &Path, listed: &mut Vec<Listed>, steps: &AtomicU64) -> Index {
+    // A crash may have left it.
+    let _ = fs::remove_file(directory.join(DRAFT));
     let loaded = read_segments(directory, listed, steps).and_then(|(index, mut frames)| {
         let described = sequences_of(&index);
         while let Some(frame) = frames.read()? {
@@ -197,7 +199,6 @@ pub fn save(writer: &SegmentWriter) -> Result<(), ContentError> {
             .truncate(true)
             .mode(0o600)
             .open(&draft)?;
-        nix::unistd::syncfs(&file)?;
         let stamps = write(writer, &segments, &file)?;
         file.sync_data()?;
         fs::rename(&draft, directory.join(FILE))?;
@@ -281,6 +282,9 @@ pub fn invalidate(writer: &SegmentWriter, segment: &Segment, file: &File) -> Res
     } else {
         remove(&writer.directory)?;
         writer.flush_directory()?;
+        for other in writer.index.segments() {
+            *other.saved.lock() = Saved::Perhaps;
+        }
     }
     *segment.saved.lock() = Saved::No;
     Ok(())

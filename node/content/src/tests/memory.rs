@@ -41,6 +41,14 @@ fn index_memory_is_as_documented() {
         "a large file"
     );
     assert!(
+        bytes_per_chunk(|number| (id(number / 8 * 8 + number * 3 % 8), 1 << 20)) <= 3,
+        "chunks that arrive out of order"
+    );
+    assert!(
+        bytes_per_chunk(|number| (id(number % 4 * COUNT + number / 4), 1 << 20)) <= 3,
+        "four writers"
+    );
+    assert!(
         bytes_per_chunk(|number| (id(number * 5 / 3), 1 << 20)) <= 3,
         "three replicas on five nodes"
     );
@@ -80,8 +88,10 @@ proptest! {
         let mut model = BTreeMap::new();
         for (first, count, stride, length) in batches {
             let counters = (0..count).filter_map(|step| first.counter.checked_add(step * stride));
-            let chunks = counters.map(|counter| (ChunkId { counter, ..first }, length.unwrap_or(1)));
-            places.update(appended(chunks).map(|row| (row.0, row)), |(id, place), old| {
+            let mut chunks = Vec::from_iter(counters.map(|counter| (ChunkId { counter, ..first }, length.unwrap_or(1))));
+            chunks.chunks_mut(1 + count as usize % 24).for_each(<[_]>::reverse);
+            let rows = BTreeMap::from_iter(appended(chunks.into_iter()));
+            places.update(rows.into_iter().map(|row| (row.0, row)), |(id, place), old| {
                 let expected = if length.is_some() { model.insert(id, place) } else { model.remove(&id) };
                 assert_eq!(old, expected);
                 length.map(|_| place)

@@ -2,8 +2,8 @@
 //!
 //! Each sector written since a file's last flush ends up either old or new, and so does the file's length. A
 //! prefix of the namespace changes since the last directory flush survives, as in a journaling filesystem.
-//! There are no links or owners. A file's modification time counts its changes, and only fsync(2) and
-//! syncfs(2) make it durable.
+//! There are no links or owners. A file's modification time counts its changes, and only fsync(2) makes it
+//! durable.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsString, c_int};
@@ -37,6 +37,8 @@ pub struct Inode {
     pub version: u64,
     pub modified_s: i64,
     pub flushed_modified_s: i64,
+    /// The latest modification time, which no power failure sets back.
+    clock_s: i64,
     descriptors: usize,
     is_allocated: Vec<bool>,
     pages: BTreeMap<u64, Arc<[u8; PAGE_BYTES]>>,
@@ -168,11 +170,16 @@ impl Inode {
         self.punch(length..self.length.max(length).next_multiple_of(PAGE));
         self.length = length;
         self.version += 1;
-        self.modified_s += 1;
+        self.touch();
+    }
+
+    pub fn touch(&mut self) {
+        self.clock_s += 1;
+        self.modified_s = self.clock_s;
     }
 
     pub fn punch(&mut self, bytes: Range<u64>) {
-        self.modified_s += 1;
+        self.touch();
         for number in Vec::from_iter(self.pages.range(pages_of(&bytes)).map(|(number, _)| *number)) {
             let (within, _) = overlap(number, &bytes);
             self.page_to_change(number)[within.clone()].fill(0);
@@ -415,7 +422,7 @@ impl Disk {
     pub fn write(&mut self, inode: u64, offset: u64, data: &[u8]) -> Result<usize, c_int> {
         let bytes = offset..offset + data.len() as u64;
         self.allocate(inode, &bytes)?;
-        self.inode(inode).modified_s += 1;
+        self.inode(inode).touch();
         for number in pages_of(&bytes) {
             let (within, part) = overlap(number, &bytes);
             self.inode(inode).page_to_change(number)[within].copy_from_slice(&data[part]);
@@ -459,15 +466,6 @@ impl Disk {
                     };
                 }
             }
-        }
-    }
-
-    /// Makes everything durable at once.
-    pub fn flush_all(&mut self) {
-        for number in Vec::from_iter(self.names.values().copied()) {
-            self.end_flush(self.begin_flush(number, &(0..u64::MAX)));
-            let inode = self.inode(number);
-            inode.flushed_modified_s = inode.modified_s;
         }
     }
 

@@ -104,7 +104,7 @@ replace! {
         Ok(0)
     };
     fn futimens(of: c_int, times: *const libc::timespec) -> c_int where is_simulated(of) => |call| {
-        inode(call, of)?.modified_s += 1;
+        inode(call, of)?.touch();
         Ok(0)
     };
     fn fsync(of: c_int) -> c_int where is_simulated(of) => |call| {
@@ -113,10 +113,6 @@ replace! {
         flush(call, of, move |world| world.disks[disk].inode(number).flushed_modified_s = modified_s)
     };
     fn fdatasync(of: c_int) -> c_int where is_simulated(of) => |call| flush(call, of, |_| {});
-    fn syncfs(of: c_int) -> c_int where is_simulated(of) => |call| {
-        let (disk, _) = find_open(call, of)?;
-        flush(call, of, move |world| world.disks[disk].flush_all())
-    };
     // A machine has only one process, so locks never conflict.
     fn flock(of: c_int, operation: c_int) -> c_int where is_simulated(of) => |_| Ok(0);
     // These calls give no guarantees, so they can be ignored.
