@@ -102,8 +102,11 @@ impl Reports {
             stored_bytes: space.stored_bytes,
             is_full: !space.has_content_space,
         };
+        // The space of an opening disk is unknown, so its node counts as absent while the others suffice.
+        let omits_opening = quorum.is_majority(|id| nodes.get(id).is_some_and(|space| !space.awaits_disk));
         let spaces = nodes
             .iter()
+            .filter(|(_, space)| !(omits_opening && space.awaits_disk))
             .map(|(id, space)| (*id, member_space(space)))
             .collect();
         let mut reports = Reports {

@@ -230,7 +230,11 @@ impl Facts {
     /// Returns the problems that degrade the state, the most serious first.
     fn reasons(&self) -> Vec<Finding<'_>> {
         let mut reasons = Vec::new();
-        reasons.extend(self.obstacle.as_ref().map(|obstacle| match obstacle {
+        // The space of an opening disk is unknown, and that disk is a problem of its own.
+        let awaits_disk = reports(&self.members).any(|report| report.space.awaits_disk);
+        let obstacle = self.obstacle.as_ref();
+        let obstacle = obstacle.filter(|obstacle| !(awaits_disk && matches!(obstacle, Obstacle::Full(_))));
+        reasons.extend(obstacle.map(|obstacle| match obstacle {
             Obstacle::Starting(why) => Finding::Starting(why),
             Obstacle::Removed(advice) => Finding::Removed(advice),
             Obstacle::Diverged(slot) => Finding::HistoryDiverged(*slot),

@@ -32,6 +32,9 @@ use super::status::DiskState;
 use super::store::Store;
 use super::watchdog::{CHECK_TICKS, Silence, TICK, Watchdog};
 
+/// How long a command waits for disks that are opening.
+const OPENING_PATIENCE: Duration = Duration::from_secs(10);
+
 /// Maximum time that a request waits for a store to close its files.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -106,6 +109,17 @@ impl DiskManager {
         }
     }
 
+    /// Waits a while for the disks that are opening, because a change must know all filesystems and chunks.
+    async fn require_opened(&self) -> Result<(), DiskError> {
+        timeout(OPENING_PATIENCE, self.disks.opened()).await.map_err(|_| {
+            DiskError::Refused(
+                "a disk of this node is still opening, as `quorumfs disk list` shows; wait, or give it up with \
+                 `quorumfs disk forget --force`"
+                    .into(),
+            )
+        })
+    }
+
     fn load(&self) -> anyhow::Result<DiskList> {
         let data = &self.disks.home.path;
         let mut list = self.list.lock();
@@ -163,7 +177,7 @@ impl DiskManager {
     /// Adds the disk at `path`, reopens a failed or read-only one, or cancels its drain. `force` permits the
     /// root filesystem.
     pub async fn add(self: &Arc<Self>, path: PathBuf, force: bool) -> Result<(), DiskError> {
-        self.disks.opened().await;
+        self.require_opened().await?;
         let is_open = self.change(&path, |manager, list, path| {
             let Some(store) = manager.store_at(path) else {
                 return Ok(false);
@@ -190,7 +204,7 @@ impl DiskManager {
 
     /// Starts to move the chunks of a disk to the node's other disks. Fails if they do not fit.
     pub async fn drain(self: &Arc<Self>, path: PathBuf) -> Result<(), DiskError> {
-        self.disks.opened().await;
+        self.require_opened().await?;
         self.change(&path, |manager, list, path| {
             let shown = path.display();
             manager.state_of(path)?;
@@ -221,7 +235,7 @@ impl DiskManager {
     /// Stops using a disk. Unless `force` is set, the disk must be drained, missing or failed.
     pub async fn forget(self: &Arc<Self>, path: PathBuf, force: bool) -> Result<(), DiskError> {
         if !force {
-            self.disks.opened().await;
+            self.require_opened().await?;
         }
         self.change(&path, move |manager, list, path| {
             if !matches!(manager.state_of(path)?, DiskState::Drained | DiskState::Missing | DiskState::Failed) && !force {

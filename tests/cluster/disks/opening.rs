@@ -135,7 +135,7 @@ fn assert_unknown(cluster: &Cluster, opening: &[usize], before: &[u64]) {
             {
                 let code = problem["code"].as_str().expect("a code");
                 assert!(
-                    !["data_lost", "disk_lost", "node_full", "space_low"].contains(&code),
+                    !["data_lost", "disk_lost", "node_full", "cluster_full", "space_low"].contains(&code),
                     "{problem}"
                 );
             }
@@ -193,7 +193,24 @@ fn nodes_restart_together_with_slow_disks() {
     assert_served(&cluster, 3, &files);
     assert_unknown(&cluster, &[2, 3], &weights);
 
-    drop((second, third));
+    drop(second);
+    wait_for("`df` shows the space of the open disks", HANG, || {
+        let free = shell(&format!(
+            "df -m --output=avail '{}' | tail -1",
+            mount.directory().display()
+        ));
+        free.trim().parse::<u64>().expect("a number") > 1024
+    });
+    let refused = cluster.quorumfs(
+        &[3],
+        &["disk", "drain", &disk_of(&sandbox, 3).display().to_string()],
+    );
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("still opening"),
+        "{refused:?}"
+    );
+
+    drop(third);
     wait_healthy(&cluster);
     for slot in cluster.slots() {
         let recovery = cluster.recovery_status(slot).expect("a status");

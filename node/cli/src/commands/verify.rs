@@ -96,7 +96,9 @@ fn sentence(state: FileState) -> &'static str {
     match state {
         FileState::Healthy => "All replicas are healthy.",
         FileState::Repaired => "Some replicas were corrupt or missing, and have been repaired.",
-        FileState::Degraded => "Some replicas are still corrupt or missing; the others are healthy.",
+        FileState::Degraded => {
+            "Some replicas are still corrupt or missing, or could not be checked; the others are healthy."
+        }
         FileState::Damaged => "Part of the file has no healthy replica on any reachable node.",
     }
 }

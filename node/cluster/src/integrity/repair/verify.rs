@@ -54,7 +54,8 @@ impl Repair {
         shown: &str,
         from: u64,
     ) -> Result<FileResult, VerifyError> {
-        self.context.content.opened().await;
+        // The replicas on a disk that takes longer to open are reported as not checked.
+        let _ = tokio::time::timeout(REPAIR_WAIT, self.context.content.opened()).await;
         // Catch up, so that a newly created file is found. Without a leader, fall back to the local state.
         if let Err(reason) = self.context.catch_up().await {
             debug!(reason, "verifying a file with the state of this node alone");

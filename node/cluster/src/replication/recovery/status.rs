@@ -79,7 +79,7 @@ impl Recovery {
                 || (missing.chunks > 0 && bytes_per_s > 0),
             counted: named.is_some() && !ledger.awaits_walk() && !self.awaits_disks(),
             total_files,
-            local_files: (missing.chunks == 0).then_some(total_files),
+            local_files: (missing.chunks == 0 && !self.awaits_disks()).then_some(total_files),
             referenced_chunks: named.unwrap_or_default().chunks,
             referenced_bytes: named.unwrap_or_default().bytes,
             held_chunks,
