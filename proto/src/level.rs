@@ -143,8 +143,8 @@ pub const RESUMPTION: u32 = 36;
 /// to their own directories, and share links are stored (`LogBody::SetLimitedToken`, `LogBody::SetLink`, and
 /// the rows `limited_token` and `share_link` of `meta`).
 pub const ACTORS: u32 = 37;
-/// Restores from backups are recorded (`LogBody::SetRestore` and the row `restores` of `meta`), and no restore
-/// replaces a file that a mount uses (`Query::FileUser`).
+/// Restores from backups are recorded (`LogBody::SetRestore` and the row `restores` of `meta`), and no
+/// restore replaces a file that a mount uses (`Query::FileUser`).
 pub const RESTORES: u32 = 38;
 /// A recount visits only the subtree whose boundary has changed (the `uncounted` rows of `meta`). Listings
 /// look up many names at once (`Query::LookupAll`).

@@ -134,7 +134,8 @@ pub struct Restored {
     pub is_unfinished: bool,
 }
 
-/// Copies `options.only` of `generation` to the local path of `attempt`. The copy is durable when this returns.
+/// Copies `options.only` of `generation` to the local path of `attempt`. The copy is durable when this
+/// returns.
 pub fn restore_locally(
     generation: &Generation,
     attempt: &LocalAttempt,

@@ -250,7 +250,8 @@ impl Tree {
         if kind.is_dir() {
             if !was_directory {
                 create_private_dirs(&place)?;
-                // Where modes do not bind this user, even a killed receiver leaves the directory with its own.
+                // Where modes do not bind this user, even a killed receiver leaves the directory with its
+                // own.
                 if self.abilities.owners {
                     metadata::set(&metadata, &tree::Entry::open(&place)?)?;
                 }

@@ -2,8 +2,8 @@
 //!
 //! The map consists of pages, in which each row stores only how it differs from a prediction: the next ID of
 //! the same session, directly behind the previous record, with the same length. The chunks of a large file
-//! thus take about a byte each, even if they arrive out of order, and a small file about five. A lookup decodes
-//! one page, and never waits for a disk, so any task may call it.
+//! thus take about a byte each, even if they arrive out of order, and a small file about five. A lookup
+//! decodes one page, and never waits for a disk, so any task may call it.
 //!
 //! Invariant: a page has at least one row, and its key is the ID of the first. The saved index stores rows in
 //! this encoding too, so a change needs a new version there.
@@ -22,8 +22,8 @@ const PAGE_OVERHEAD_BYTES: usize = 72;
 /// A byte from here on stands for as many rows as predicted as its other bits say.
 const RUN: u8 = 0x80;
 /// A byte from here to [`RUN`] stands for one row that is near the prediction: it skips up to two IDs, and up
-/// to [`NEAR_RECORDS`] records of its length in either direction. A lower byte has a bit for each field of one
-/// row whose difference from the prediction follows.
+/// to [`NEAR_RECORDS`] records of its length in either direction. A lower byte has a bit for each field of
+/// one row whose difference from the prediction follows.
 const NEAR: u8 = 0x20;
 const NEAR_RECORDS: u64 = 16;
 

@@ -702,7 +702,8 @@ fn read_blocks(
 }
 
 /// Returns the header of the record at `place`, and the CRCs of all its blocks. Its mark is ignored: a power
-/// failure during a discard may keep the dead mark, but not the change of the footer, and the chunk reappears.
+/// failure during a discard may keep the dead mark, but not the change of the footer, and the chunk
+/// reappears.
 fn read_header(
     id: ChunkId,
     segment: &Segment,

@@ -177,9 +177,9 @@ pub fn relative(path: &Path) -> anyhow::Result<PathBuf> {
         .collect())
 }
 
-/// Returns the status of the entry that a new one at `place` would replace. `names` are those in its directory
-/// that may be replaced, as [`Directory::names`] spells them. Any other entry there is one whose name only the
-/// disk takes for the same, as by its case, and that is a [rejection](is_rejection).
+/// Returns the status of the entry that a new one at `place` would replace. `names` are those in its
+/// directory that may be replaced, as [`Directory::names`] spells them. Any other entry there is one whose
+/// name only the disk takes for the same, as by its case, and that is a [rejection](is_rejection).
 pub fn occupant(place: &Path, names: &HashSet<Vec<u8>>) -> io::Result<Option<fs::Metadata>> {
     match if_exists(place.symlink_metadata())? {
         Some(_) if !names.contains(place.file_name().unwrap_or_default().as_bytes()) => Err(io::Error::new(

@@ -1,5 +1,5 @@
-//! `/restores`: what `quorumfs backup restore` needs from a cluster beside a mount. Paths are percent-encoded,
-//! and have no leading slash.
+//! `/restores`: what `quorumfs backup restore` needs from a cluster beside a mount. Paths are
+//! percent-encoded, and have no leading slash.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

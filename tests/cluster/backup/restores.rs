@@ -1,5 +1,6 @@
 //! Restores random parts of random generations into a tree that users have changed and damaged, beside backup
-//! runs, other restores, kills, files in use and failing disks. [`rules`] decides whether each result is acceptable.
+//! runs, other restores, kills, files in use and failing disks. [`rules`] decides whether each result is
+//! acceptable.
 //!
 //! `QUORUMFS_TEST_SEED` is the first seed, and `QUORUMFS_TEST_RESTORES` the number of seeds. Seeds share a
 //! cluster, but each starts with an empty filesystem and its own job, so it can be replayed alone. A seed
@@ -520,8 +521,8 @@ impl Judge<'_> {
         ))
     }
 
-    /// Starts a restore, and stops it when it opens `source`. Without one, the restore just runs. Also returns
-    /// whether it was stopped half-way.
+    /// Starts a restore, and stops it when it opens `source`. Without one, the restore just runs. Also
+    /// returns whether it was stopped half-way.
     fn start_paused(&mut self, request: &Request, source: Option<&Path>) -> (Running, bool) {
         let wire = source.map(Tripwire::new);
         let mut running = self.start(&request.arguments, None);
@@ -668,7 +669,8 @@ impl Judge<'_> {
         is_reported
     }
 
-    /// Checks that the cluster reports a restore that has failed to write an entry, and none that has succeeded.
+    /// Checks that the cluster reports a restore that has failed to write an entry, and none that has
+    /// succeeded.
     fn check_record(&mut self, request: &Request, ended: &Ended) -> Checked {
         let is_reported = self.abandon();
         let has_failed =

@@ -1,4 +1,5 @@
-//! The names in the directory that is being filled: which of them a step may replace, and which are left over.
+//! The names in the directory that is being filled: which of them a step may replace, and which are left
+//! over.
 //!
 //! Invariant: an entry never replaces one whose name only the disk takes for the same.
 

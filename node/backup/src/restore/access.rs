@@ -32,8 +32,8 @@ pub(super) fn create_unfinished(place: &Path) -> io::Result<()> {
 
 /// Closes an existing directory until the restore finishes it.
 pub(super) fn make_unfinished(directory: &Entry) -> io::Result<()> {
-    // The owner goes first: a directory with another's name and this mode would not be recognized. If the disk
-    // refuses, then it will not take the saved owner either.
+    // The owner goes first: a directory with another's name and this mode would not be recognized. If the
+    // disk refuses, then it will not take the saved owner either.
     let _ = std::os::unix::fs::chown(directory.path(), Some(nix::unistd::geteuid().as_raw()), None);
     fs::set_permissions(directory.path(), Permissions::from_mode(UNFINISHED | EXISTED))
 }

@@ -1,8 +1,8 @@
 //! Remembers the generation of an unfinished restore to a local path, so that a repetition continues it.
 //!
 //! The record is a file in the state directory, named after the backup, the selection and the target. It
-//! counts only while the target exists, and keeps no generation from being pruned, because nothing would remind
-//! the user of it.
+//! counts only while the target exists, and keeps no generation from being pruned, because nothing would
+//! remind the user of it.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;

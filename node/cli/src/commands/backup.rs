@@ -215,8 +215,8 @@ pub struct RestoreBackupArgs {
     pub backup: Option<PathBuf>,
     /// Copy only the files, to this local path. No cluster is needed.
     pub target: Option<PathBuf>,
-    /// A generation that `backup list` shows. Defaults to that of an unfinished restore with these options, and
-    /// otherwise to the newest in which the selected part is not half restored.
+    /// A generation that `backup list` shows. Defaults to that of an unfinished restore with these options,
+    /// and otherwise to the newest in which the selected part is not half restored.
     #[arg(long, value_name = "NAME")]
     pub generation: Option<String>,
     /// Restore only this file or directory, given from the top of the backup.
@@ -225,8 +225,8 @@ pub struct RestoreBackupArgs {
     /// Restore to this path in the cluster instead of the original one.
     #[arg(long, value_name = "PATH", conflicts_with = "target")]
     pub to: Option<String>,
-    /// Replace existing files that differ, and the permissions of directories. Their quotas and other settings
-    /// stay.
+    /// Replace existing files that differ, and the permissions of directories. Their quotas and other
+    /// settings stay.
     #[arg(long)]
     pub overwrite: bool,
     /// Also delete what the generation lacks, except what the backup has omitted. Works only in a cluster,

@@ -1,8 +1,8 @@
 //! Records whether a volume is single or shared, and decides that for one without a mark.
 //!
-//! An empty directory marks a volume's inode, and outlasts a rename. A single volume also has one for its name,
-//! which outlasts a restore. Each mount repairs the other. A shared volume has none, because the next directory
-//! with its name may be a database.
+//! An empty directory marks a volume's inode, and outlasts a rename. A single volume also has one for its
+//! name, which outlasts a restore. Each mount repairs the other. A shared volume has none, because the next
+//! directory with its name may be a database.
 //!
 //! Invariants: a single mark overrides a shared one, as it does for the workers of 0.5.0, which know only the
 //! former. A decision only adds marks, and ends no mount.

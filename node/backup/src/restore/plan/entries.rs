@@ -71,8 +71,8 @@ impl Plan<'_> {
         }
     }
 
-    /// If `path` is named `X-*` or `X.*` after an unrestored file `X`, says why it must not be written. SQLite
-    /// would apply an old `-wal` or `-journal` to the newer database.
+    /// If `path` is named `X-*` or `X.*` after an unrestored file `X`, says why it must not be written.
+    /// SQLite would apply an old `-wal` or `-journal` to the newer database.
     pub(in crate::restore) fn outdated_log(&self, path: &[u8]) -> Option<String> {
         let mut ends = path.len() - split(path).1.len()..path.len();
         let end =

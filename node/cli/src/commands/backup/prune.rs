@@ -1,4 +1,5 @@
-//! `quorumfs backup prune`: deletes generations on request. It works without the cluster, and without free space.
+//! `quorumfs backup prune`: deletes generations on request. It works without the cluster, and without free
+//! space.
 
 use std::process::ExitCode;
 

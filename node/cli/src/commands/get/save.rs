@@ -1,8 +1,8 @@
 //! Writes a download to a local file.
 //!
 //! Invariant: an existing file stays intact until the complete download is on disk, unless its directory is
-//! not writable or the path refers to an open file descriptor, such as `/dev/stdout`. A new file gets its name
-//! only when it is complete.
+//! not writable or the path refers to an open file descriptor, such as `/dev/stdout`. A new file gets its
+//! name only when it is complete.
 
 use std::fs::File;
 use std::io::{self, Read, Seek as _};
