@@ -344,6 +344,11 @@ impl View {
         Ok(self.collect::<Chunks>(KeyRange::following(after), max)?)
     }
 
+    /// Like [`View::chunks_after`], but beginning with `first`.
+    pub fn chunks_from(&self, first: ChunkId, max: usize) -> Result<Vec<(ChunkId, ChunkRecord)>, Failure> {
+        Ok(self.collect::<Chunks>(KeyRange::ALL.starting_at(&first), max)?)
+    }
+
     /// Returns a known session, alive or ended.
     pub fn session(&self, session: SessionId) -> Result<Option<SessionRecord>, Failure> {
         Ok(self.get::<Sessions>(&session)?)

@@ -239,8 +239,7 @@ pub enum WalkReason {
     EffectsDropped,
     /// The chunk store lost chunks whose IDs are unknown, or the metadata lookup of a missing chunk failed.
     ContentLost,
-    /// There were too many missing or excess chunks to track, or inline data was stored after its log entry
-    /// had been applied.
+    /// Inline data was stored after its log entry had been applied.
     MoreMissing,
     /// The placement assigns other chunks to this node than before.
     PlacementChanged,

@@ -170,7 +170,7 @@ impl Recovery {
         if ledger.contains(id) {
             self.fetch_wakeup.notify_one();
         }
-        if ledger.walk_requested().is_some() {
+        if ledger.walk_requested().is_some() || ledger.needs_refill() {
             self.pass_wakeup.notify_one();
         }
     }

@@ -3,8 +3,9 @@
 //!
 //! Invariants:
 //! - Every known missing chunk is in `missing`, and is in one of the queues or being fetched. Chunks beyond
-//!   [`MISSING_CHUNKS_MAX`] are counted in `overflow`, and are found by the next walk. Chunks that no node
-//!   has do not count against that limit, because they would keep all others from being fetched.
+//!   [`MISSING_CHUNKS_MAX`] are counted in `overflow`, and a *refill* finds them again, from the lowest on.
+//!   Chunks that no node has do not count against that limit, because they would keep all others from being
+//!   fetched.
 //! - That no node has a chunk holds only for the members that were asked.
 //! - A walk of all referenced chunks is requested if and only if something may have been missed.
 
@@ -18,7 +19,7 @@ use quorumfs_proto::{ChunkId, NodeId};
 use quorumfs_metadata::NamedChange;
 
 /// Maximum number of missing chunks that are tracked, 40 bytes each, not counting those that no node has. A
-/// walk finds the others later.
+/// refill finds the others later.
 pub const MISSING_CHUNKS_MAX: usize = 256 << 10;
 /// Delay after a failed fetch; doubled with each failure.
 const RETRY_MS_MIN: u64 = 1_000;
@@ -95,6 +96,8 @@ pub struct Ledger {
     asked: BTreeSet<NodeId>,
     /// The missing chunks that are not tracked.
     overflow: Option<Totals>,
+    /// No chunk in `overflow` has a lower ID, unless a refill is examining it.
+    overflow_from: Option<ChunkId>,
     ready: VecDeque<ChunkId>,
     moves: VecDeque<ChunkId>,
     /// Ordered by the earliest time at which each chunk may be fetched.
@@ -129,6 +132,7 @@ impl Ledger {
         }
         if self.obtainable_count() >= MISSING_CHUNKS_MAX {
             self.overflow.get_or_insert_default().add(length);
+            self.end_refill(Some(id));
             return;
         }
         self.missing.insert(
@@ -174,7 +178,6 @@ impl Ledger {
             self.nowhere_count -= usize::from(missing.is_nowhere());
         }
         self.lost.remove(&id);
-        self.walk_if_there_is_space();
     }
 
     /// Whether `id` is tracked as missing.
@@ -186,10 +189,33 @@ impl Ledger {
         self.missing.len() - self.nowhere_count
     }
 
-    /// Requests a walk to find the untracked missing chunks, once the ledger is at most half full.
-    fn walk_if_there_is_space(&mut self) {
-        if self.overflow.is_some() && self.obtainable_count() <= MISSING_CHUNKS_MAX / 2 {
-            self.request_walk(WalkReason::MoreMissing);
+    /// Whether there are untracked missing chunks, and the ledger is at most half full.
+    pub fn needs_refill(&self) -> bool {
+        self.overflow_from.is_some() && self.obtainable_count() <= MISSING_CHUNKS_MAX / 2
+    }
+
+    /// If there are untracked missing chunks and `count` more fit, returns the ID from which to look for
+    /// them. The caller passes each to [`Ledger::refill`], and then calls [`Ledger::end_refill`].
+    pub fn begin_refill(&mut self, count: usize) -> Option<ChunkId> {
+        let has_room = self.obtainable_count() + count <= MISSING_CHUNKS_MAX;
+        self.overflow_from.take_if(|_| has_room)
+    }
+
+    /// Like [`Ledger::add`], for a chunk that has been counted already.
+    pub fn refill(&mut self, id: ChunkId, length: u32, time: FetchTime) {
+        if !self.contains(id) {
+            self.overflow
+                .iter_mut()
+                .for_each(|totals| totals.subtract(length));
+            self.add(id, length, time);
+        }
+    }
+
+    /// Records the ID from which the chunks remain to be examined, if any do.
+    pub fn end_refill(&mut self, rest: Option<ChunkId>) {
+        self.overflow_from = self.overflow_from.into_iter().chain(rest).min();
+        if self.overflow_from.is_none() {
+            self.overflow = None;
         }
     }
 
@@ -245,7 +271,6 @@ impl Ledger {
             self.lost.remove(&id);
         }
         self.delayed.insert((now + Duration::from_millis(delay_ms), id));
-        self.walk_if_there_is_space();
     }
 
     /// Puts `id` back until `due`, because it is in transit to this node.
@@ -305,7 +330,7 @@ impl Ledger {
     pub fn begin_walk(&mut self) -> Option<WalkReason> {
         self.is_walking = self.walk_requested.is_some();
         let reason = self.walk_requested.take()?;
-        self.overflow = None;
+        (self.overflow, self.overflow_from) = (None, None);
         Some(reason)
     }
 
@@ -425,8 +450,8 @@ mod tests {
         while let Ok((chunk, _)) = ledger.next(now) {
             ledger.postpone(chunk, now, Whereabouts::Nowhere, BTreeSet::new());
         }
-        assert_eq!(ledger.begin_walk(), Some(WalkReason::MoreMissing));
-        (0..=last).for_each(|counter| ledger.add(id(counter), 1, FetchTime::Normal));
+        assert_eq!(ledger.begin_refill(1), Some(id(last)));
+        ledger.refill(id(last), 1, FetchTime::Normal);
         assert_eq!(ledger.next(now), Ok((id(last), 1)));
     }
 
@@ -484,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_beyond_the_bound_are_counted_and_found_by_a_walk() {
+    fn chunks_beyond_the_bound_are_counted_and_found_by_a_refill() {
         let mut ledger = Ledger::new();
         ledger.begin_walk();
         let count = MISSING_CHUNKS_MAX as u64 + 10;
@@ -492,9 +517,21 @@ mod tests {
         assert_eq!(ledger.begin_walk(), None, "a periodic pass must not forget them");
         assert_eq!(ledger.missing().chunks, count);
         assert_eq!(ledger.obtainable(), None);
+        assert_eq!(ledger.begin_refill(1), None);
+        (0..count / 2).for_each(|counter| ledger.remove(id(counter)));
+        assert!(ledger.needs_refill());
+        for (from, to, rest) in [
+            (count - 10, count - 4, Some(id(count - 5))),
+            (count - 5, count, None),
+        ] {
+            assert_eq!(ledger.obtainable(), None);
+            assert_eq!(ledger.begin_refill(6), Some(id(from)));
+            (from..to).for_each(|counter| ledger.refill(id(counter), 1, FetchTime::Normal));
+            ledger.end_refill(rest);
+            assert_eq!(ledger.missing().chunks, count / 2);
+        }
+        assert_eq!(ledger.obtainable().unwrap().len() as u64, count / 2);
         assert_eq!(ledger.walk_requested(), None);
-        (0..count / 2 + 10).for_each(|counter| ledger.remove(id(counter)));
-        assert_eq!(ledger.walk_requested(), Some(WalkReason::MoreMissing));
     }
 
     #[test]

@@ -34,7 +34,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use parking_lot::{Mutex, MutexGuard};
 use quorumfs_api::healing::{PassKind, PassReport, SyncReport, WalkReason};
-use quorumfs_proto::{Chunk, ChunkId};
+use quorumfs_proto::{Chunk, ChunkId, NodeId};
 use quorumfs_runtime::{Step, StepResult};
 use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
@@ -44,6 +44,7 @@ use self::excess::ExcessReplicas;
 use self::ledger::{FetchTime, Ledger, Totals};
 use super::context::Context;
 use super::names::FileNameCache;
+use super::placement::PlacementSnapshot;
 use crate::rate::RateMeter;
 use quorumfs_consensus::AppliedEffects;
 use quorumfs_content::ContentError;
@@ -351,7 +352,7 @@ impl Recovery {
         };
         let result = match reason {
             Some(_) => self.walk(),
-            None => Ok(self.remove_arrived(usize::MAX)),
+            None => self.refill().map(|()| self.remove_arrived(usize::MAX)),
         };
         if let (Some(reason), Err(_)) = (reason, &result) {
             self.ledger.lock().request_walk(reason);
@@ -418,10 +419,10 @@ impl Recovery {
                 named.add(record.length);
                 match (self.context.content.contains(*id), snapshot.should_hold(*id, own)) {
                     (false, true) if is_opening => {}
-                    (false, true) if snapshot.is_moving_to(*id, own) => {
-                        self.ledger.lock().add(*id, record.length, FetchTime::Last)
+                    (false, true) => {
+                        let time = fetch_time(&snapshot, *id, own);
+                        self.ledger.lock().add(*id, record.length, time);
                     }
-                    (false, true) => self.ledger.lock().add(*id, record.length, FetchTime::Normal),
                     (true, false) => self.excess.add(*id),
                     (true, true) | (false, false) => {}
                 }
@@ -431,6 +432,27 @@ impl Recovery {
         self.ledger.lock().end_walk(named, view.named_change());
         *self.compared_under.lock() = (is_unchanged && !is_opening).then_some(began_with);
         Ok(named.chunks)
+    }
+
+    /// Finds the missing chunks for which the ledger had no room. Each call continues where the last has
+    /// ended, so a rebuild reads the metadata twice, however large it is.
+    fn refill(&self) -> Result<(), Failure> {
+        let own = self.context.consensus.id();
+        loop {
+            let Some(from) = self.ledger.lock().begin_refill(PAGE_CHUNKS) else {
+                return Ok(());
+            };
+            let snapshot = self.context.placement.snapshot();
+            let page = self.context.view().chunks_from(from, PAGE_CHUNKS);
+            let mut page = page.inspect_err(|_| self.ledger.lock().end_refill(Some(from)))?;
+            let rest = page.get(PAGE_CHUNKS - 1).map(|(last, _)| *last);
+            page.retain(|(id, _)| snapshot.should_hold(*id, own) && !self.context.content.contains(*id));
+            let mut ledger = self.ledger.lock();
+            for (id, record) in page {
+                ledger.refill(id, record.length, fetch_time(&snapshot, id, own));
+            }
+            ledger.end_refill(rest);
+        }
     }
 
     /// Checks the first `max` delayed chunks, and stops tracking those that have arrived. Returns the number
@@ -446,5 +468,14 @@ impl Recovery {
     /// Returns the record of `id`, if a file refers to it.
     fn record_of(&self, id: ChunkId) -> Result<Option<ChunkRecord>, Failure> {
         self.context.view().chunk(id)
+    }
+}
+
+/// Returns when the node `own` fetches the chunk `id`, which a walk has found missing.
+fn fetch_time(snapshot: &PlacementSnapshot, id: ChunkId, own: NodeId) -> FetchTime {
+    if snapshot.is_moving_to(id, own) {
+        FetchTime::Last
+    } else {
+        FetchTime::Normal
     }
 }
