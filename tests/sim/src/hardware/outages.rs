@@ -32,6 +32,16 @@ pub async fn down(site: &Site, host: &Host, how: fn(Machine)) {
     site.nodes.revive(host.node);
 }
 
+async fn stall(host: &Host) {
+    if let Some(volume) = host.some_disk() {
+        volume.set_health(Health::Hung);
+        a_while().await;
+        if !host.has_lost(&volume) {
+            volume.set_health(Health::Working);
+        }
+    }
+}
+
 async fn freeze(site: &Site, round: &Round, host: &Host) {
     let home = host.node.machine.root_volume();
     host.is_frozen.set(true);
@@ -102,14 +112,10 @@ pub async fn strike(site: &Site, round: &Round, outage: Outage) {
             a_while().await;
             victim.set_flush_time(some_flush_time());
         }
-        Outage::Stall => {
-            if let Some(volume) = host.some_disk() {
-                volume.set_health(Health::Hung);
-                a_while().await;
-                if !host.has_lost(&volume) {
-                    volume.set_health(Health::Working);
-                }
-            }
+        Outage::Stall => stall(host).await,
+        Outage::SlowStart => {
+            down(site, host, Machine::cut_power).await;
+            stall(host).await;
         }
         Outage::Freeze => freeze(site, round, host).await,
         Outage::Full => {

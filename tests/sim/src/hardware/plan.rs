@@ -91,6 +91,8 @@ pub enum Outage {
     SlowFlushes,
     /// A disk hangs, but not for long enough to be taken out.
     Stall,
+    /// A node loses power, and an added disk responds only some time after its start.
+    SlowStart,
     /// A node has no space for file data.
     Full,
     /// A home disk hangs until the status of the other nodes allows for that.
@@ -152,7 +154,7 @@ const LOSSES: [(Loss, u32); 9] = [
     (Loss::ErasedDisk, 3),
     (Loss::UnreadableNode, 4),
 ];
-const OUTAGES: [(Outage, u32); 13] = [
+const OUTAGES: [(Outage, u32); 14] = [
     (Outage::Freeze, 1),
     (Outage::Kill, 3),
     (Outage::PowerCut, 3),
@@ -165,6 +167,7 @@ const OUTAGES: [(Outage, u32); 13] = [
     (Outage::Transfer, 2),
     (Outage::SlowFlushes, 2),
     (Outage::Stall, 1),
+    (Outage::SlowStart, 2),
     (Outage::Full, 2),
 ];
 
