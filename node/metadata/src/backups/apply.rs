@@ -1,4 +1,4 @@
-//! Changes backup jobs.
+//! Changes backup jobs, and the records of restores.
 //!
 //! Invariants:
 //! - A job owns at most two snapshots, because the command that creates or replaces one also deletes its
@@ -12,7 +12,8 @@ use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId, SnapshotKind};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, level};
 
-use super::tables::BackupJobs;
+use super::restores::{Attempt, RESTORES_MAX, Restore};
+use super::tables::{BackupJobs, Restores};
 use super::{JOBS_MAX, Job, JobChange, JobSettings, Run};
 use crate::apply::writer::RowWriter;
 use crate::fault::Failure;
@@ -145,6 +146,46 @@ impl RowWriter {
         self.change_snapshots(action)?;
         let changed = [id, SnapshotId::LIST].map(|id| ChangedInode::without_names(id.leased_as()));
         self.effects.changed.extend(changed);
+        Ok(())
+    }
+}
+
+impl RowWriter {
+    /// Applies [`crate::LogBody::SetRestore`].
+    pub(crate) fn set_restore(&mut self, path: &[Name], attempt: Option<&Attempt>) -> Result<(), Failure> {
+        self.require_level(level::RESTORES)?;
+        let mut restores = self.restores()?;
+        let last = self.summary.snapshots.last_id();
+        let unfinished = restores.iter().filter(|known| known.attempt.is_some()).count();
+        let known = restores
+            .iter_mut()
+            .find(|known| known.attempt.is_some() && known.path == path);
+        match (known, attempt) {
+            (Some(known), Some(attempt)) => known.attempt = Some(attempt.clone()),
+            (Some(known), None) => {
+                known.attempt = None;
+                known.snapshots = *known.snapshots.start()..=last;
+            }
+            (None, None) => return Ok(()),
+            (None, Some(_)) if unfinished >= RESTORES_MAX => return Err(FsError::NoSpace.into()),
+            (None, Some(attempt)) => restores.push(Restore {
+                path: path.to_vec(),
+                attempt: Some(attempt.clone()),
+                snapshots: SnapshotId(last.0 + 1)..=SnapshotId(u32::MAX),
+            }),
+        }
+        restores.retain(|known| {
+            known.attempt.is_some()
+                || self
+                    .snapshots()
+                    .any(|snapshot| known.snapshots.contains(&snapshot.id))
+        });
+        if restores.len() > 2 * RESTORES_MAX
+            && let Some(oldest) = restores.iter().position(|known| known.attempt.is_none())
+        {
+            restores.remove(oldest);
+        }
+        self.put::<Restores>(&(), &restores);
         Ok(())
     }
 }
