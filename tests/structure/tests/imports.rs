@@ -34,7 +34,8 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "node/cluster/src",
-        "integrity administration membership health clock replication config command_clock logging rate",
+        "integrity administration membership health clock replication config command_clock logging rate \
+         routine",
     ),
     ("mount/src", "serve fuse mountpoint"),
     (
