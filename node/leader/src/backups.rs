@@ -1,8 +1,10 @@
 //! Changes backup jobs on the leader. Each change may be repeated, also on the next leader.
 
+use quorumfs_leases::shown::ShownInodes;
 use quorumfs_metadata::backups::JobChange;
 use quorumfs_metadata::{LogBody, TokenId};
-use quorumfs_proto::Name;
+use quorumfs_proto::snapshot::SnapshotId;
+use quorumfs_proto::{Name, SessionId};
 
 use crate::calls::LeaderCalls;
 use crate::mounts::{Decision, commit};
@@ -25,7 +27,14 @@ pub async fn change_job(leader: &LeaderCalls, id: TokenId, mut change: JobChange
         *is_stored &= view.snapshots().all(|snapshot| Some(snapshot.id) != base);
     }
     let had_mount_token = leader.context.view().mount_token(id).is_some();
+    let begins = matches!(change, JobChange::Begin { .. });
     let decision = commit(leader, LogBody::ChangeBackupJob { id, change }).await?;
+    if begins {
+        // A run recognizes a destination inside this filesystem by finding its snapshot there.
+        let list = ShownInodes::These(vec![SnapshotId::LIST.leased_as()]);
+        let index = leader.context.metadata.position().index;
+        leader.leases.settle(SessionId(0), &list, index).await;
+    }
     if had_mount_token {
         // The terms of a write lease name the enclosing boundary, which may be gone now.
         leader.leases.recall_all_writes();
