@@ -165,22 +165,28 @@ fn tight_quota_adds_no_round_trips() {
             fill(shell, &format!("{prefix}/"), DIRECTORIES * FILES_PER_DIRECTORY).await
         })
     };
-    // A single copy takes 14 to 22 round trips, with or without a quota. The cost of a quota would show in
+    // A single copy takes 13 to 22 round trips, with or without a quota. The cost of a quota would show in
     // every copy, so the fastest ones are compared.
-    let fastest = |prefixes: [&'static str; 3]| {
+    let fastest = |prefixes: [&'static str; 5]| {
         let costs = prefixes.map(|prefix| copy(prefix).wait());
         costs
             .into_iter()
             .min_by_key(|[.., round_trips]| *round_trips)
-            .expect("three copies")
+            .expect("five copies")
     };
-    let unlimited = fastest(["/unlimited1", "/unlimited2", "/unlimited3"]);
+    let unlimited = fastest([
+        "/unlimited1",
+        "/unlimited2",
+        "/unlimited3",
+        "/unlimited4",
+        "/unlimited5",
+    ]);
     let limits = QuotaLimits {
         bytes: Some(32 << 20),
         inodes: None,
     };
     writer.run(async move |shell| shell.0.fs.set_quota(InodeNumber::ROOT, Some(limits)).await);
-    let limited = fastest(["/limited1", "/limited2", "/limited3"]);
+    let limited = fastest(["/limited1", "/limited2", "/limited3", "/limited4", "/limited5"]);
     for ((column, figure), without) in COLUMNS.into_iter().zip(limited).zip(unlimited) {
         report.limit(&format!("copy, {column}"), figure, without + COMMAND_JITTER);
     }
