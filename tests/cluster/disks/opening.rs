@@ -48,7 +48,7 @@ impl SlowDisk {
 }
 
 fn disk_of(sandbox: &Sandbox, slot: usize) -> PathBuf {
-    sandbox.path(&format!("disk-{slot}"))
+    sandbox.path(format!("disk-{slot}"))
 }
 
 /// Returns a stopped cluster that has most of its files on added disks, and its members' weights.
@@ -163,7 +163,7 @@ fn lone_node_waits_for_its_disk() {
     let large = mount.path("large").display().to_string();
     let script = format!("dd if=/dev/urandom of='{large}' bs=1M count={HOME_MIB} conv=fsync status=none");
     let writing = thread::spawn(move || shell(&script));
-    cluster.wait_status(1, "writes wait for the disks");
+    cluster.wait_status(1, "Writes wait for their space");
     // This outlasts the time after which a silent disk has failed.
     for _ in 0..3 {
         assert_unknown(&cluster, &[1], &weights);
