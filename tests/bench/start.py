@@ -16,11 +16,11 @@ import struct
 import time
 from pathlib import Path
 
-from lan import NET, Lan, moosefs_settings, network, output
+from lan import NET, Lan, moosefs_settings, network, output, run
 from launcher import Process, node_command, wait_until
 
 MIB = 1 << 20
-LIMIT_S = 900
+LIMIT_S = 300
 TERABYTES = 20
 CHUNKS_PER_SEGMENT = 255
 # A record of 1 MiB has one block for its header.
@@ -36,6 +36,12 @@ class Server:
         self.running: list[Process] = []
         self.chunks = 0
         self.disk.mkdir()
+        # A node refuses an added disk on the filesystem of its data directory.
+        image = lan.data / "disk.img"
+        run("truncate", "--size", "64G", image)
+        run("mkfs.ext4", "-q", image)
+        run("mount", "-o", "loop,noinit_itable", image, self.disk)
+        lan.cleanup.callback(run, "umount", "--lazy", self.disk)
 
     def spawn(self, *words: object) -> Path:
         """Returns the log of the new process."""
@@ -82,7 +88,8 @@ class QuorumFS(Server):
     def start(self) -> None:
         def has_all_chunks() -> bool:
             disks = json.loads(self.ask("/disks") or "{}").get("disks", [])
-            return len(disks) == 2 and disks[1]["chunks"] == self.chunks and '"writable":true' in self.ask("/status")
+            added = [(disk["state"], disk["chunks"]) for disk in disks[1:]]
+            return added == [("active", self.chunks)] and '"writable":true' in self.ask("/status")
 
         self.spawn(*self.command)
         wait_until("the node has all chunks", has_all_chunks, self.running, LIMIT_S, self.lan.directory)
