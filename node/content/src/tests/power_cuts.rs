@@ -17,6 +17,8 @@ use super::*;
 
 const DIRECTORY: &str = "/content";
 const INDEX: &str = "/content/index";
+/// Torn records stay quarantined and slow down each start, so more cuts need more seeds.
+const CUTS: u64 = 200;
 
 /// What the test knows. A chunk whose put or discard was interrupted is in neither set.
 #[derive(Default)]
@@ -132,14 +134,15 @@ fn check(truth: &Mutex<Truth>) {
     }
 }
 
-fn cut_power(cuts: u64) {
+#[test]
+fn power_cuts_lose_and_revive_no_chunk() {
     let seed = seed_of_test();
     simulate(seed, move || {
         let machine = Machine::new("node", Hardware::default());
         // Every read and write may then take time, and so be the last before a cut.
         machine.set_lag(Duration::from_millis(2));
         let truth = Arc::new(Mutex::new(Truth::default()));
-        for cut in 0..cuts {
+        for cut in 0..CUTS {
             let shared = Arc::clone(&truth);
             machine.start(move || work(&shared));
             std::thread::sleep(Duration::from_micros(random_range(0..150_000)));
@@ -155,19 +158,8 @@ fn cut_power(cuts: u64) {
                 .unwrap_or_else(|_| panic!("the start after cut {cut} is wrong"));
         }
         let truth = truth.lock();
-        assert!(truth.described_segments > cuts && truth.discarded.len() as u64 > cuts);
+        assert!(truth.described_segments > CUTS && truth.discarded.len() as u64 > CUTS);
     });
-}
-
-#[test]
-fn power_cuts_lose_and_revive_no_chunk() {
-    cut_power(200);
-}
-
-#[test]
-#[ignore = "repeats the test above ten times as often"]
-fn many_power_cuts_lose_and_revive_no_chunk() {
-    cut_power(2_000);
 }
 
 #[test]
