@@ -205,8 +205,15 @@ impl Inode {
         let lost_share = [1.0, 1.0, 0.5, 0.1][random.random_range(0..4)];
         for (number, old) in std::mem::take(&mut self.flushed) {
             let old = old.as_deref().unwrap_or(&ZEROS).chunks(SECTOR_BYTES);
-            for (sector, old) in self.page_to_change(number).chunks_mut(SECTOR_BYTES).zip(old) {
-                if random.random_bool(lost_share) {
+            let is_lost = Vec::from_iter(old.clone().map(|_| random.random_bool(lost_share)));
+            // A filesystem frees a block in its journal, so a punched page is either old or a hole.
+            let is_hole = !self.pages.contains_key(&number);
+            if is_hole && !is_lost[0] {
+                continue;
+            }
+            let sectors = self.page_to_change(number).chunks_mut(SECTOR_BYTES);
+            for ((sector, old), is_lost) in sectors.zip(old).zip(is_lost) {
+                if is_lost || is_hole {
                     sector.copy_from_slice(old);
                 }
             }
