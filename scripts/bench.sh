@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Benchmarks a release build through the mounts of fresh three-node clusters on this machine.
+# Benchmarks the build of the packages through the mounts of fresh three-node clusters on this machine.
 #
 #   scripts/bench.sh [OUT.json] [--rows A,B] [--modes A,B] [--runs N] [--no-counts]   (--help explains them)
 #   scripts/bench.sh report [--only NAME...] [--max-minutes N] [--smoke] [--render]
@@ -25,6 +25,6 @@ fi
 for entry in "${packages[@]}"; do
   command -v "${entry%%:*}" >/dev/null || { apt-get update -qq; apt-get install -y -qq "${entry##*:}"; } >/dev/null
 done
-programs=${QUORUMFS_BIN_DIR:-${CARGO_TARGET_DIR:-$PWD/target}/release}
-[ -n "${QUORUMFS_BIN_DIR:-}" ] || cargo build --release --locked --features quorumfs-proto/sha256-lanes
+programs=${QUORUMFS_BIN_DIR:-${CARGO_TARGET_DIR:-$PWD/target}/dist}
+[ -n "${QUORUMFS_BIN_DIR:-}" ] || cargo build --profile dist --locked --features quorumfs-proto/sha256-lanes
 exec python3 -B "$driver" --programs "$programs" "$@"

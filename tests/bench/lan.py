@@ -204,13 +204,14 @@ def wait_for_features(lan: Lan) -> None:
 
 
 def start_confined(programs: Path, lan: Lan, addresses: list[str], members: str) -> Path:
-    """Starts the nodes with TLS, and returns the file of a mount token."""
+    """Starts the nodes with TLS and S3, and returns the file of a mount token."""
     cli, keys, token = programs / "quorumfs", lan.directory / "tls", lan.directory / "token"
     output(lan.switch, cli, "tls", "init", "--dir", keys)
     output(lan.switch, cli, "tls", "node", "node", *addresses, "--dir", keys)
     tls = [f"--tls-ca={keys}/ca.pem", f"--tls-cert={keys}/node.pem", f"--tls-key={keys}/node-key.pem"]
     for slot, address in enumerate(addresses, 1):
         own = ["--slot", slot, "--http", f"{address}:8081", "--data", lan.data / str(slot), "--request-timeout-ms=50000"]
+        own += ["--s3", f"{address}:9000"]
         lan.start(lan.add_host(slot), programs / "quorumfs-node", "--members", members, *own, *tls)
     wait_for_features(lan)
     admin = [cli, "--node", f"{addresses[0]}:8081", *tls]

@@ -60,6 +60,7 @@ ROWS = {
         Row("write_depth_1", "Direct 4 KiB writes", "per s", "Direct 4 KiB writes to a disk image"),
         Row("write_depth_16", "The same, 16 at a time", "per s"),
         Row("write_threads_16", "The same, from 16 threads", "per s"),
+        Row("write_dsync", "Direct writes with `O_DSYNC`", "per s"),
         Row("write_fdatasync", "Overwrites with `fdatasync`", "per s"),
         Row("sqlite_wal", "SQLite in WAL mode", "per s"),
         Row("pgbench_1", "pgbench, one client", "per s"),

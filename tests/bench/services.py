@@ -3,7 +3,8 @@
 
 Three nodes and all mounts have their own network namespaces, and links that are not the limit. No cache serves a read:
 each reading row has a mount that has not seen the file, the nodes' files are first dropped from the page cache, and no
-two reads of a row fall into the same 64 KiB. In a used image, an eighth of the pages has been overwritten.
+two reads of a row fall into the same 64 KiB. In a used image, an eighth of the pages has been overwritten. Before each
+large transfer, twice its size of memory is touched and freed.
 
 Prints one JSON object. Beside its speed, each row has what all daemons spent per operation or per MB, including their
 background work: CPU time, bytes on the mounts' links, and bytes written to the disks of all nodes.
@@ -13,6 +14,7 @@ Needs what lan.py needs, fio and postgresql.
 
 import argparse
 import json
+import mmap
 import os
 import random
 import re
@@ -50,6 +52,19 @@ Done = tuple[float, float]
 Work = Callable[[], Done]
 
 
+def touch_memory(mib: int) -> None:
+    """A virtual machine may have returned its free memory to the host. The first use then costs more than a whole read."""
+    with mmap.mmap(-1, mib * MIB, flags=mmap.MAP_PRIVATE | mmap.MAP_POPULATE):
+        pass
+
+
+def drop_node_caches(lan: Lan) -> None:
+    for path in filter(Path.is_file, lan.data.rglob("*")):
+        with suppress(FileNotFoundError), open(path, "rb") as file:
+            os.fdatasync(file.fileno())
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 class Services:
     """Each method of a row prepares it, and returns the work to measure."""
 
@@ -57,6 +72,7 @@ class Services:
         self.lan, self.seconds, self.mib = lan, seconds, mib
         self.random = random.Random(1)
         self.row_cleanup = ExitStack()
+        self.latencies_s: list[float] = []
         self.writer, *self.readers = lan.mounts
         self.scratch = lan.directory / "scratch"
         self.scratch.mkdir()
@@ -73,12 +89,17 @@ class Services:
     def measure(self, row: str) -> dict[str, float]:
         with self.row_cleanup:
             work = ROWS[row](self)
+            self.latencies_s.clear()
             before = self.spent()
             amount, speed = work()
             costs = {name: (value - before[name]) / amount for name, value in self.spent().items()}
+        if self.latencies_s:
+            costs["p99_us"] = sorted(self.latencies_s)[len(self.latencies_s) * 99 // 100] * 1e6
         return {name: float(f"{value:.4g}") for name, value in {"per_s": speed, **costs}.items()}
 
     def transfer(self, move: Callable[[], object]) -> Work:
+        touch_memory(2 * self.mib)
+
         def work() -> Done:
             began, megabytes = time.monotonic(), self.mib * MIB / 1e6
             move()
@@ -91,6 +112,7 @@ class Services:
         while (took := time.monotonic() - began) < self.seconds:
             operation()
             count += 1
+            self.latencies_s.append(time.monotonic() - began - took)
         return count, count / took
 
     def fio(self, direction: str, *options: str) -> Work:
@@ -113,10 +135,7 @@ class Services:
 
     def cold(self, name: str) -> Path:
         """Returns the file's path on an unused mount, after the nodes' files have left the page cache."""
-        for path in filter(Path.is_file, self.lan.data.rglob("*")):
-            with suppress(FileNotFoundError), open(path, "rb") as file:
-                os.fdatasync(file.fileno())
-                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        drop_node_caches(self.lan)
         return self.readers.pop() / name
 
     def overwrite_page(self, descriptor: int) -> None:
@@ -223,6 +242,7 @@ ROWS: dict[str, Callable[[Services], Work]] = {
     "sqlite_wal": lambda bench: bench.sqlite_wal,
     "write_fdatasync": Services.write_fdatasync,
     "write_depth_1": lambda bench: bench.write_pages("--ioengine=libaio"),
+    "write_dsync": lambda bench: bench.write_pages("--ioengine=psync", "--sync=dsync"),
     "write_depth_16": lambda bench: bench.write_pages("--ioengine=libaio", "--iodepth=16"),
     "write_threads_16": lambda bench: bench.write_pages("--ioengine=psync", "--numjobs=16"),
     "pgbench_1": lambda bench: bench.pgbench(clients=1),
