@@ -51,6 +51,7 @@ mod repeats;
 mod rescue;
 mod service;
 mod snapshot;
+mod spares;
 mod startup_check;
 mod state_machine;
 mod status;

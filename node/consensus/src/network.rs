@@ -38,6 +38,7 @@ use super::laggards::Laggards;
 use super::options::ConsensusOptions;
 use super::repeats::Previous;
 use super::snapshot::{INSTALL_TIMEOUT, PROGRESS_TIMEOUT, Snapshot, SnapshotData, parts};
+use super::spares::Followers;
 use super::types::{SnapshotMeta, TypeConfig, Vote, VoterId};
 use super::vote_request::WireVoteRequest;
 use crate::transport::{Peer, Purpose, Transport};
@@ -95,6 +96,7 @@ pub struct NetworkFactory {
     pub(super) laggards: Laggards,
     /// Ends the replication streams that have blocked a log purge for too long.
     pub(super) cutoff: Cutoff,
+    followers: Followers,
     fatal: FatalSignal,
     /// Whether this node's metadata is unreliable. If so, the node still sends log entries, but no snapshots.
     pub(super) stood_down: Arc<AtomicBool>,
@@ -117,6 +119,7 @@ impl NetworkFactory {
             sending: Arc::new(Semaphore::new(1)),
             laggards: Laggards::default(),
             cutoff: Cutoff::default(),
+            followers: Followers::default(),
             fatal,
             stood_down: Arc::new(options.log_only.is_some().into()),
             liveness_epoch: LivenessEpoch::default(),
@@ -360,6 +363,11 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
             let position = Arc::new(self.shared.cutoff.position());
             let sending = position.clone();
             let introducer = self.shared.introducer.clone();
+            let pace = self
+                .shared
+                .followers
+                .pace(self.shared.id.0, to.0, introducer.clone());
+            let pacing = pace.clone();
             let slow_to_reply = self.timeout(RPCTypes::AppendEntries, APPEND_TIMEOUT);
             let answers: BoxStream<'s, _> = Box::pin(async_stream::stream! {
                 let mut input = input.peekable();
@@ -370,9 +378,10 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
                     None => return,
                 }
                 // Fused, since the encoder may poll once more after the end.
-                let outgoing = commit_only::merged(input).fuse().map(move |body| {
+                let outgoing = commit_only::merged(pace.clone().batched(input)).fuse().map(move |body| {
                     sent.fetch_add(1, Ordering::Relaxed);
                     sending.sends(&body);
+                    pacing.sends(&body);
                     to_wire(&Addressed { to, body })
                 });
                 let opening = peer.append_entries(introducer.append_request(outgoing));
@@ -395,6 +404,7 @@ impl RaftNetworkV2<TypeConfig> for PeerNetwork {
                     let is_over = is_answered && in_flight.load(Ordering::Relaxed) == 0;
                     let Some(answer) = answer.or_else(|| (!is_over).then(unanswered)) else { return };
                     is_answered = true;
+                    pace.answered();
                     if let Ok(Ok(Some(log_id))) = &answer {
                         position.acknowledged(log_id.index);
                     }
