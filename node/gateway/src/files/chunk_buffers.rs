@@ -14,21 +14,21 @@ const CHUNK_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The buffers for one direction.
 #[derive(Debug)]
-pub(super) struct ChunkBuffers {
+pub(crate) struct ChunkBuffers {
     purpose: Purpose,
     buffer_bytes: usize,
 }
 
 /// The speed of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pace {
+pub(crate) enum Pace {
     Fast,
     Slow,
 }
 
 impl Pace {
     /// Returns the pace of a client for which the node has `waited` while it transferred `bytes`.
-    pub(super) fn of(bytes: u64, waited: Duration) -> Pace {
+    pub(crate) fn of(bytes: u64, waited: Duration) -> Pace {
         if waited <= CHUNK_TIME_MAX.mul_f64(bytes as f64 / f64::from(CHUNK_BYTES_MAX)) {
             Pace::Fast
         } else {
@@ -39,17 +39,17 @@ impl Pace {
 
 impl ChunkBuffers {
     /// A download holds up to two chunks that are being sent.
-    pub(super) const DOWNLOADS: ChunkBuffers = ChunkBuffers {
+    pub(crate) const DOWNLOADS: ChunkBuffers = ChunkBuffers {
         purpose: Purpose::DownloadChunks,
         buffer_bytes: 2 * CHUNK_BYTES_MAX as usize,
     };
-    pub(super) const UPLOADS: ChunkBuffers = ChunkBuffers {
+    pub(crate) const UPLOADS: ChunkBuffers = ChunkBuffers {
         purpose: Purpose::UploadChunks,
         buffer_bytes: CHUNK_BYTES_MAX as usize,
     };
 
     /// Takes a free buffer. Slow clients leave half of the buffers to fast ones.
-    pub(super) fn take(&self, budget: &MemoryBudget, pace: Pace) -> Option<Reservation> {
+    pub(crate) fn take(&self, budget: &MemoryBudget, pace: Pace) -> Option<Reservation> {
         if pace == Pace::Slow && budget.used_bytes(self.purpose) >= self.purpose.quota() / 2 {
             return None;
         }
@@ -58,7 +58,7 @@ impl ChunkBuffers {
         buffer.try_grow_to(self.buffer_bytes).then_some(buffer)
     }
 
-    pub(super) fn in_use(&self, budget: &MemoryBudget) -> usize {
+    pub(crate) fn in_use(&self, budget: &MemoryBudget) -> usize {
         budget.used_bytes(self.purpose) / self.buffer_bytes
     }
 }

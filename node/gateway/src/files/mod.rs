@@ -7,7 +7,7 @@
 pub(crate) mod access;
 pub(crate) mod budget;
 pub mod buffered;
-mod chunk_buffers;
+pub(crate) mod chunk_buffers;
 pub(crate) mod codes;
 pub(crate) mod conditional;
 pub(crate) mod content;

@@ -4,8 +4,9 @@
 //! connection, so that a client cannot mistake a truncated archive for a complete one. FIFOs, sockets and
 //! devices are skipped.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use async_stream::try_stream;
@@ -13,7 +14,8 @@ use axum::http::Uri;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
-use futures::{Stream, TryStreamExt as _};
+use futures::future::OptionFuture;
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use quorumfs_api::errors;
 use quorumfs_api::files::NOTICE_HEADER;
 use quorumfs_proto::permissions::LIST;
@@ -23,22 +25,29 @@ use super::list::no_directory;
 use crate::connections::monitored_body;
 use crate::files::access::{ATTEMPTS_MAX, Access, Caller, OpenFile, fs_result};
 use crate::files::budget::{ENTRY_BYTES, Purpose, Reservation};
+use crate::files::chunk_buffers::{ChunkBuffers, Pace};
 use crate::files::conditional::ascii;
 use crate::files::content::Content;
 use crate::files::entries::{STREAMED_LISTING_BYTES, StreamedPages};
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body};
 use crate::files::locate::find_entry;
-use crate::files::names_of;
 use crate::files::omitted::Omitted;
 use crate::files::path::{FilePath, encode_path, query_value};
 use crate::files::tar_head::{ZEROS, header_of, padding, push_head};
 use crate::files::walk::{Depth, OWN_ITEMS_MIN, Step, Walk, WalkEntry, Wanted};
 use crate::files::zip_framing::ZipFraming;
+use crate::files::{SMALL_BYTES_MAX, names_of};
 
 /// Effectively unlimited: `Walk` requires a deadline, but an archive takes as long as its client needs to
 /// read it.
 const WALK_TIME_MAX: Duration = Duration::from_hours(24 * 365);
+
+/// The number of small files that are read concurrently. They fill one buffer for downloads.
+const READ_AHEAD_FILES: usize = 32;
+
+/// One version of a small file, with its data.
+type SmallFile = (Attributes, Bytes);
 
 /// The size limit of a selection in a body. It fits 500 paths of the greatest length, fully encoded.
 pub(crate) const SELECTION_BYTES_MAX: usize = 6 << 20;
@@ -221,27 +230,34 @@ pub(crate) async fn archive_of(
     ];
     let progress = Arc::clone(&access.caller.progress);
     let stream = try_stream! {
-        let pages = StreamedPages(&access);
         let mut framing = match format {
             Format::Tar => Framing::Tar,
             Format::Zip => Framing::Zip(Box::new(ZipFraming::new(access.empty_reservation(Purpose::ZipIndex)))),
         };
-        let mut closed = 0;
-        for top in tops {
-            let is_tree = top.attributes.kind == FileKind::Directory;
-            let start = (top.attributes.clone(), [&top.path[..], b"/"].concat());
-            let deadline = Instant::now() + WALK_TIME_MAX;
-            let mut walk = Walk::new(&pages, wanted, start, Vec::new(), Vec::new(), Depth::Tree, deadline)
-                .within(OWN_ITEMS_MIN, access.empty_reservation(Purpose::WalkEntries));
-            let mut next = Step::Entry(top);
-            while let Step::Entry(entry) = next {
-                for await bytes in member(&access, &names, entry, &memory, &mut framing, &mut closed) {
-                    yield bytes?;
-                }
-                next = if is_tree { walk.next().await? } else { Step::End };
+        let (mut closed, mut closed_directories) = (0, 0);
+        let buffer = ChunkBuffers::DOWNLOADS.take(&access.caller.service.memory, Pace::Slow);
+        let is_reading_ahead = buffer.is_some();
+        let mut entries = Box::pin(entries(&access, tops, wanted, &mut closed_directories).fuse());
+        let mut ahead = VecDeque::new();
+        loop {
+            // The walk is never left in the middle of a query, whose memory a slow client would then hold.
+            while ahead.is_empty() || (is_reading_ahead && ahead.len() < READ_AHEAD_FILES) {
+                let Some(entry) = entries.try_next().await? else { break };
+                let is_small = entry.attributes.kind == FileKind::File && is_small(&entry.attributes);
+                let inode = entry.attributes.inode;
+                // This is a task, because a future would time out unpolled while the client is slow.
+                let reading = (is_reading_ahead && is_small)
+                    .then(|| quorumfs_runtime::spawn(read_small(access.clone(), inode, memory.clone())));
+                ahead.push_back((entry, OptionFuture::from(reading)));
             }
-            closed += walk.closed;
+            let Some((entry, reading)) = ahead.pop_front() else { break };
+            let small = reading.await.and_then(|read| read.ok()?);
+            for await bytes in member(&access, &names, entry, small, &memory, &mut framing, &mut closed) {
+                yield bytes?;
+            }
         }
+        drop(entries);
+        closed += closed_directories;
         if closed > 0 {
             let text = format!("This archive lacks files or folders that you may not read ({closed}).\n");
             let size = text.len() as u64;
@@ -253,7 +269,65 @@ pub(crate) async fn archive_of(
         yield framing.finish()?;
     };
     let stream = stream.inspect_err(|error: &anyhow::Error| tracing::warn!(%error, "an archive was aborted"));
-    Ok((headers, excluded, monitored_body(stream, progress)).into_response())
+    Ok((headers, excluded, monitored_body(joined(stream), progress)).into_response())
+}
+
+/// Streams `tops` and the `wanted` entries below them. Directories that may not be listed are counted in
+/// `closed`.
+fn entries(
+    access: &Access,
+    tops: Vec<WalkEntry>,
+    wanted: Wanted<'static>,
+    closed: &mut u64,
+) -> impl Stream<Item = anyhow::Result<WalkEntry>> {
+    try_stream! {
+        let pages = StreamedPages(access);
+        for top in tops {
+            let is_tree = top.attributes.kind == FileKind::Directory;
+            let start = (top.attributes.clone(), [&top.path[..], b"/"].concat());
+            let deadline = Instant::now() + WALK_TIME_MAX;
+            let mut walk = Walk::new(&pages, wanted, start, Vec::new(), Vec::new(), Depth::Tree, deadline)
+                .within(OWN_ITEMS_MIN, access.empty_reservation(Purpose::WalkEntries));
+            let mut next = Step::Entry(top);
+            while let Step::Entry(entry) = next {
+                yield entry;
+                next = if is_tree { walk.next().await? } else { Step::End };
+            }
+            *closed += walk.closed;
+        }
+    }
+}
+
+fn is_small(file: &Attributes) -> bool {
+    file.size <= SMALL_BYTES_MAX as u64
+}
+
+/// Reads a small file ahead of its turn. After `None`, [`member`] reads it, and reports what goes wrong.
+async fn read_small(access: Access, inode: InodeNumber, memory: Arc<Reservation>) -> Option<SmallFile> {
+    let file = access.open(inode).await.ok()??;
+    let attributes = file.attributes().ok().filter(is_small)?;
+    let content = Content::new(&access, file, &attributes, memory);
+    let data = content.read_block(0..attributes.size).await.ok()??;
+    Some((attributes, data))
+}
+
+/// Joins the short parts that are ready together, because each part costs a TLS record and a system call.
+fn joined(parts: impl Stream<Item = anyhow::Result<Bytes>>) -> impl Stream<Item = anyhow::Result<Bytes>> {
+    let mut parts = Box::pin(parts.peekable());
+    futures::stream::poll_fn(move |context| {
+        let mut joined = Vec::new();
+        while joined.len() < SMALL_BYTES_MAX
+            && let Poll::Ready(Some(Ok(part))) = parts.as_mut().poll_peek(context)
+            && part.len() < SMALL_BYTES_MAX
+        {
+            joined.extend_from_slice(part);
+            let _peeked = parts.poll_next_unpin(context);
+        }
+        match joined.is_empty() {
+            true => parts.poll_next_unpin(context),
+            false => Poll::Ready(Some(Ok(joined.into()))),
+        }
+    })
 }
 
 fn options_in(query: &str) -> Result<Options, ApiError> {
@@ -288,12 +362,20 @@ fn member(
     access: &Access,
     directory: &[Name],
     entry: WalkEntry,
+    small: Option<SmallFile>,
     memory: &Arc<Reservation>,
     framing: &mut Framing,
     closed: &mut u64,
 ) -> impl Stream<Item = anyhow::Result<Bytes>> {
     try_stream! {
         let WalkEntry { path, attributes } = entry;
+        if let Some((attributes, data)) = small {
+            yield framing.head(&path, &attributes, None)?;
+            framing.count(&data)?;
+            yield data;
+            yield framing.padding(attributes.size);
+            return;
+        }
         match attributes.kind {
             FileKind::Directory => yield framing.head(&path, &attributes, None)?,
             FileKind::Symlink => {
