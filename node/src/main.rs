@@ -50,8 +50,19 @@ fn keep_free_memory_longer() {
     unsafe { libmimalloc_sys::mi_option_set(libmimalloc_sys::mi_option_purge_delay, 10_000) };
 }
 
+/// mimalloc has disabled huge pages for the whole process. This permits them where the pool of chunk buffers
+/// requests them. Linux refuses that before 6.18, which only costs speed.
+fn permit_requested_huge_pages() {
+    use nix::libc;
+
+    const EXCEPT_ADVISED: libc::c_ulong = 2;
+    // SAFETY: the call only sets a flag of the process.
+    unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1_u64, EXCEPT_ADVISED, 0_u64, 0_u64) };
+}
+
 fn main() -> ExitCode {
     keep_free_memory_longer();
+    permit_requested_huge_pages();
     // After a restart through /proc/self/exe, ps(1) and the journal would call the process "exe".
     let _ = nix::sys::prctl::set_name(c"quorumfs-node");
     private_files::keep_new_files_private();

@@ -237,7 +237,7 @@ async fn run_parts(
     begin_log(config, node, &state.context.consensus, &membership).await?;
     let parts = node.begin(assemble(config, node, state));
     parts.health.start();
-    start_client(&parts.context, config, client);
+    start_client(node, &parts.context, config, client);
     info!("the node is participating in its cluster");
     await_failure(config, parts).await
 }

@@ -7,6 +7,7 @@ use hex::FromHex as _;
 use serde::{Deserialize, Serialize};
 use sha2::Digest as _;
 
+use crate::crc::crc32c;
 use crate::error::FsError;
 use crate::ids::{ChunkId, InodeNumber};
 use crate::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX, FILE_BYTES_MAX};
@@ -85,10 +86,9 @@ fn has_wide_vectors() -> bool {
     false
 }
 
-/// Returns the CRC-32C (Castagnoli, RFC 3720 appendix B.4) of each 4 KiB block of `payload`; the last block
-/// may be short.
+/// Returns the CRC-32C of each 4 KiB block of `payload`; the last block may be short.
 pub fn block_crcs(payload: &[u8]) -> Vec<u32> {
-    payload.chunks(BLOCK_BYTES as usize).map(crc32c::crc32c).collect()
+    payload.chunks(BLOCK_BYTES as usize).map(crc32c).collect()
 }
 
 /// Whether `block_crcs` has one CRC-32C for each block of `payload`, and each matches.
@@ -97,7 +97,7 @@ pub fn blocks_match(payload: &[u8], block_crcs: &[u32]) -> bool {
         && payload
             .chunks(BLOCK_BYTES as usize)
             .zip(block_crcs)
-            .all(|(block, crc)| crc32c::crc32c(block) == *crc)
+            .all(|(block, crc)| crc32c(block) == *crc)
 }
 
 /// An error from validating a chunk or a part of one.

@@ -12,6 +12,8 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::crc::crc32c;
+
 /// The encoding version of messages and log entries.
 pub const VERSION: u8 = 1;
 
@@ -111,7 +113,7 @@ pub fn encode_checked_as<T: Serialize>(version: u8, value: &T) -> Bytes {
     let mut out = Vec::with_capacity(USUAL_BYTES);
     encode_into(value, &mut out);
     out[0] = version;
-    let crc = crc32c::crc32c(&out);
+    let crc = crc32c(&out);
     out.extend_from_slice(&crc.to_le_bytes());
     Bytes::from(out)
 }
@@ -124,7 +126,7 @@ pub fn encode_checked_as<T: Serialize>(version: u8, value: &T) -> Bytes {
 pub fn open_checked<T>(bytes: &[u8]) -> Result<(u8, &[u8]), DecodeError> {
     let whole = bytes
         .split_last_chunk::<4>()
-        .filter(|(body, crc)| crc32c::crc32c(body) == u32::from_le_bytes(**crc));
+        .filter(|(body, crc)| crc32c(body) == u32::from_le_bytes(**crc));
     let opened = whole.and_then(|(body, _)| body.split_first());
     opened
         .map(|(version, fields)| (*version, fields))

@@ -149,7 +149,9 @@ pub const RESTORES: u32 = 38;
 /// A recount visits only the subtree whose boundary has changed (the `uncounted` rows of `meta`). Listings
 /// look up many names at once (`Query::LookupAll`).
 pub const SUBTREES: u32 = 39;
+/// A node returns the SHA-256 of a chunk that a client with a mount token has put without one.
+pub const DIGESTS: u32 = 40;
 /// The level of the previous release. A cluster serves nothing below it, and refuses the nodes that lack it.
 pub const OLDEST: u32 = SHARES;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = SUBTREES;
+pub const NEWEST: u32 = DIGESTS;

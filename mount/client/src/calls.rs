@@ -18,13 +18,13 @@ use quorumfs_proto::lease::{Recall, RecallScope, Tenure};
 use quorumfs_proto::{
     ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, SessionId, Timestamp, level, limits,
 };
-use quorumfs_wire::calls::with_notices;
+use quorumfs_wire::calls::{ReplyStream, with_notices};
 use quorumfs_wire::{CallRequest, CallResponse, ClientStatistics, UnlinkedQuestion};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Response, Status, Streaming};
+use tonic::{Response, Status};
 
 use crate::cluster::Cluster;
-use crate::connector::{NodeClient, Purpose};
+use crate::connector::Purpose;
 use crate::interface::{Covered, Report, WriteBackHolder};
 use crate::leader_link::{LeaderLink, LinkOutcome, Protocol};
 use crate::lease::BootTime;
@@ -43,20 +43,21 @@ pub(crate) struct Calls;
 
 impl Protocol for Calls {
     const NAME: &'static str = "calls";
-    const PURPOSE: Purpose = Purpose::Calls;
     const OUTSTANDING_MAX: usize = QUERIES_MAX + limits::LANES_MAX as usize + SESSION_CALLS_MAX;
     const RESEND_AFTER_MS: u64 = 2_000;
     type Request = CallRequest;
     type Response = CallResponse;
 
     async fn open(
-        client: &mut NodeClient,
+        address: &str,
         requests: ReceiverStream<CallRequest>,
         cluster: &Cluster,
-    ) -> Result<Response<Streaming<CallResponse>>, Status> {
+    ) -> Result<Response<ReplyStream<CallResponse>>, Status> {
         let mut request = with_notices(requests);
         cluster.nodes(|nodes| nodes.groups().announce(&mut request));
-        client.calls(cluster.connector().with_token(request)).await
+        let mut client = cluster.connector().client(address, Purpose::Calls)?;
+        let opened = client.calls(cluster.connector().with_token(request)).await?;
+        Ok(opened.map(futures::StreamExt::boxed))
     }
 
     fn take_report(report: &CallResponse, cluster: &Cluster) {

@@ -4,8 +4,6 @@
 //! work on the chunk, and would delay every transfer and call on the same thread. Such a CPU hashes a batch
 //! in little more time than one chunk. So a chunk is hashed as late as possible, just before it is sent,
 //! together with the chunks created meanwhile. No chunk waits for others to be created.
-//!
-//! Only speed depends on this module: a chunk whose checksums are missing computes them when they are needed.
 
 use std::collections::VecDeque;
 
@@ -40,10 +38,10 @@ impl Checksums {
         }
     }
 
-    /// Computes the checksums of `chunk`, if it is a bulk chunk.
+    /// Computes the checksums of `chunk`.
     pub(crate) async fn compute(&self, chunk: &FreshChunk) {
         if chunk.payload().len() < BULK_BYTES_MIN {
-            return;
+            return FreshChunk::compute_checksums(std::slice::from_ref(chunk));
         }
         // A chunk that an earlier batch has hashed also takes its turn. If it overtook the waiting chunks,
         // the nodes would store it out of order, and a hard disk would seek for it when the file is read.

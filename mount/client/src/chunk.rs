@@ -11,10 +11,10 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorumfs_proto::chunk::FilePlace;
+use quorumfs_proto::chunk::{FilePlace, block_crcs};
 use quorumfs_proto::layout::Layout;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
-use quorumfs_proto::{Chunk, ChunkBody, ChunkId, NewChunk, SessionId, Sha256};
+use quorumfs_proto::{ChunkBody, ChunkId, NewChunk, SessionId, Sha256};
 use quorumfs_wire as wire;
 
 use crate::balance::Balance;
@@ -133,8 +133,9 @@ pub struct FreshChunk {
 struct Fresh {
     id: ChunkId,
     payload: Bytes,
-    /// The payload with its checksums, which are computed when they are first needed.
-    checked: OnceLock<Chunk>,
+    /// The checksums, which are computed when they are first needed, unless a node has returned the digest.
+    sha256: OnceLock<Sha256>,
+    block_crcs: OnceLock<Vec<u32>>,
     /// The file and offset that the data is written to, if known.
     place: Option<FilePlace>,
     /// Keeps the low-water mark at or below the chunk.
@@ -169,7 +170,8 @@ impl FreshChunk {
             fresh: Arc::new(Fresh {
                 id,
                 payload,
-                checked: OnceLock::new(),
+                sha256: OnceLock::new(),
+                block_crcs: OnceLock::new(),
                 place,
                 claim,
             }),
@@ -188,7 +190,7 @@ impl FreshChunk {
 
     /// Returns the SHA-256 of the data.
     pub fn sha256(&self) -> Sha256 {
-        self.checked().sha256()
+        *self.fresh.sha256.get_or_init(|| Sha256::of(self.payload()))
     }
 
     pub(crate) fn downgrade(&self) -> WeakChunk {
@@ -196,51 +198,61 @@ impl FreshChunk {
     }
 
     pub(crate) fn has_checksums(&self) -> bool {
-        self.fresh.checked.get().is_some()
+        self.fresh.sha256.get().is_some()
     }
 
     /// Computes the checksums of `chunks` in one batch, which is faster than one by one.
     pub(crate) fn compute_checksums(chunks: &[FreshChunk]) {
         let payloads = Vec::from_iter(chunks.iter().map(|chunk| &chunk.payload()[..]));
         for (chunk, sha256) in chunks.iter().zip(Sha256::of_each(&payloads)) {
-            chunk.checked_with(|| sha256);
+            chunk.fresh.sha256.get_or_init(|| sha256);
+            chunk.block_crcs();
         }
     }
 
-    fn checked(&self) -> &Chunk {
-        self.checked_with(|| Sha256::of(self.payload()))
+    /// Adopts the digest in the `response` to a successful put, if it has one.
+    pub(crate) fn learn_digest(&self, response: &wire::PutChunkResponse) {
+        if let Ok(digest) = response.sha256[..].try_into() {
+            self.fresh.sha256.get_or_init(|| Sha256(digest));
+        }
     }
 
-    fn checked_with(&self, sha256: impl FnOnce() -> Sha256) -> &Chunk {
-        self.fresh.checked.get_or_init(|| {
-            Chunk::with_sha256(self.id(), sha256(), self.payload().clone())
-                .expect("`new` has checked the length")
-        })
+    fn block_crcs(&self) -> &[u32] {
+        self.fresh.block_crcs.get_or_init(|| block_crcs(self.payload()))
     }
 
     fn named(&self, body: ChunkBody) -> NewChunk {
         NewChunk {
             id: self.id(),
-            length: self.checked().length(),
+            length: self.payload().len() as u32,
             sha256: self.sha256(),
             body,
         }
     }
 
-    /// Returns the message that puts the chunk. From now on, the cluster may hold it.
+    /// Returns the message that puts the chunk, with its digest if that is known. From now on, the cluster
+    /// may hold the chunk.
     pub(crate) fn request(&self) -> wire::PutChunkRequest {
-        let Fresh { place, claim, .. } = &*self.fresh;
+        let Fresh {
+            place, claim, sha256, ..
+        } = &*self.fresh;
         claim.chunks.state.lock().undecided.insert(claim.counter);
         wire::PutChunkRequest {
             inode: place.map_or(0, |place| place.inode.0),
             file_offset: place.map_or(0, |place| place.offset),
-            ..self.checked().into()
+            chunk: Some(self.id().into()),
+            sha256: sha256
+                .get()
+                .map_or_default(|sha256| Bytes::copy_from_slice(&sha256.0)),
+            payload: self.payload().clone(),
+            block_crcs: self.block_crcs().to_vec(),
+            ..wire::PutChunkRequest::default()
         }
     }
 
     /// Returns the message that tells the leader which nodes a stand-in has stored the chunk on.
     pub(crate) fn report(&self, holders: Vec<wire::NodeRef>) -> wire::PutChunkRequest {
-        let length = self.checked().length();
+        let length = self.payload().len() as u32;
         wire::PutChunkRequest {
             payload: Bytes::new(),
             block_crcs: Vec::new(),

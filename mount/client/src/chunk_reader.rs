@@ -11,6 +11,8 @@
 //! window. An attempt ends if its stream breaks, or if nothing arrives from the node for
 //! [`ATTEMPT_SILENCE_MS_MAX`].
 //!
+//! A node's own client prefers that node's replica.
+//!
 //! A sequential reader stays with one holder for a while ([`crate::runs`]). A reader abandons a holder that
 //! is eight times slower than another.
 //!
@@ -25,16 +27,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{Either, join_all, ready};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use quorumfs_flow::{LinkMeter, Window};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{ChunkRange, FsError};
 use quorumfs_wire::calls::{NodeCalls, NodeLimits};
-use quorumfs_wire::{ChunkStatus, DiscoverRequest, GetChunkRequest, GetChunkResponse, Ticket};
+use quorumfs_wire::{ChunkStatus, DiscoverRequest, GetChunkRequest, GetChunkResponse, Ticket, chunk_stream};
 use tokio::time::timeout;
-use tonic::Request;
+use tonic::{Request, Response};
 
 use crate::chunk_file::ChunkFiles;
 use crate::cluster::Cluster;
@@ -287,7 +289,7 @@ impl ChunkReader {
         readers
     }
 
-    /// Returns all nodes by their expected latency, with failed nodes last.
+    /// Returns all nodes by their expected latency, with the client's own node first and failed nodes last.
     fn readers_by_health(&self) -> Vec<Arc<NodeReader>> {
         let addresses = self.cluster.addresses();
         let now = Instant::now();
@@ -312,7 +314,10 @@ impl ChunkReader {
             }
             reader.probe_if_due(now);
         }
-        readers.sort_by_cached_key(|reader| reader.health.lock().rank(now));
+        readers.sort_by_cached_key(|reader| {
+            let (has_failed, latency) = reader.health.lock().rank(now);
+            (has_failed, !reader.is_own, latency)
+        });
         readers
     }
 }
@@ -518,6 +523,8 @@ fn delivered_parts(answer: &GetChunkResponse) -> usize {
 /// The calls to one node, and its health.
 struct NodeReader {
     address: String,
+    /// Whether the client runs in this node.
+    is_own: bool,
     connector: Connector,
     calls: NodeCalls<GetChunkRequest, GetChunkResponse>,
     health: Mutex<Health>,
@@ -538,7 +545,14 @@ impl NodeReader {
         // A read soon gives up on a slow node. The next one continues its handshake, which might otherwise
         // never end.
         let unfinished = Arc::new(Mutex::new(None::<(_, Instant)>));
+        let own = cluster.own_node_at(address);
+        let is_own = own.is_some();
         let calls = NodeCalls::new(LIMITS, arrivals.clone(), move |requests| {
+            if let Some(own) = &own {
+                let arrivals = arrivals.clone();
+                let responses = own.get_chunks(requests).inspect(move |_| arrivals.advance());
+                return Either::Left(ready(Ok(Response::new(responses.boxed()))));
+            }
             let now = Instant::now();
             let unfinished = unfinished.clone();
             let earlier = unfinished.lock().take().filter(|(_, expiry)| now < *expiry);
@@ -549,16 +563,17 @@ impl NodeReader {
                     .map(|client| (client, now + ATTEMPT_TIME_MAX)),
             };
             let request = connect.with_token(Request::new(requests));
-            async move {
+            Either::Right(async move {
                 let (mut client, expiry) = connection?;
                 *unfinished.lock() = Some((client.clone(), expiry));
                 let opened = client.get_chunks(request).await;
                 *unfinished.lock() = None;
-                opened
-            }
+                opened.map(chunk_stream::responses)
+            })
         });
         Arc::new(NodeReader {
             address: address.to_string(),
+            is_own,
             connector: connector.clone(),
             calls,
             health: Mutex::default(),
@@ -603,7 +618,7 @@ impl NodeReader {
 
     fn may_have_files(&self) -> bool {
         let since = *self.without_files.lock();
-        since.is_none_or(|since| since.elapsed() >= Duration::from_millis(FILES_RETRY_MS))
+        !self.is_own && since.is_none_or(|since| since.elapsed() >= Duration::from_millis(FILES_RETRY_MS))
     }
 
     /// Sends `request`, updates the node's health, and converts an error status.

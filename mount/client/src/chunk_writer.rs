@@ -9,16 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorumfs_flow::{BULK_BYTES_MIN, Window};
-use quorumfs_proto::{FsError, NodeId};
-use quorumfs_wire::chunk_stream;
+use quorumfs_proto::FsError;
+use quorumfs_wire::calls::ReplyStream;
 use quorumfs_wire::{ChunkStatus, PutChunkRequest, PutChunkResponse};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Response, Status, Streaming};
+use tonic::{Response, Status};
 
 use crate::checksums::Checksums;
 use crate::chunk::FreshChunk;
 use crate::cluster::Cluster;
-use crate::connector::{NodeClient, Purpose};
+use crate::connector::Purpose;
 use crate::leader_link::{LeaderLink, LinkOutcome, Protocol};
 use crate::stand_ins::StandIns;
 
@@ -39,19 +39,18 @@ pub(crate) struct Puts<const IS_BULK: bool>;
 
 impl<const IS_BULK: bool> Protocol for Puts<IS_BULK> {
     const NAME: &'static str = if IS_BULK { "put" } else { "small put" };
-    const PURPOSE: Purpose = if IS_BULK { Purpose::Bulk } else { Purpose::Control };
     const OUTSTANDING_MAX: usize = Window::TRANSFERS_MAX;
     const RESEND_AFTER_MS: u64 = 5_000;
     type Request = PutChunkRequest;
     type Response = PutChunkResponse;
 
     async fn open(
-        client: &mut NodeClient,
+        address: &str,
         requests: ReceiverStream<PutChunkRequest>,
         cluster: &Cluster,
-    ) -> Result<Response<Streaming<PutChunkResponse>>, Status> {
-        let request = cluster.connector().with_token(chunk_stream::request(requests));
-        client.put_chunks(request).await
+    ) -> Result<Response<ReplyStream<PutChunkResponse>>, Status> {
+        let purpose = if IS_BULK { Purpose::Bulk } else { Purpose::Control };
+        cluster.open_puts(address, purpose, requests).await
     }
 
     fn progressed(cluster: &Cluster) {
@@ -81,16 +80,12 @@ pub(crate) struct ChunkWriter {
 }
 
 impl ChunkWriter {
-    pub(crate) fn new(
-        cluster: Arc<Cluster>,
-        bytes_in_flight_max: usize,
-        own_node: Option<NodeId>,
-    ) -> ChunkWriter {
+    pub(crate) fn new(cluster: Arc<Cluster>, bytes_in_flight_max: usize) -> ChunkWriter {
         ChunkWriter {
             bulk: LeaderLink::new(cluster.clone()),
             small: LeaderLink::new(cluster.clone()),
             checksums: Checksums::default(),
-            stand_ins: StandIns::new(cluster, own_node),
+            stand_ins: StandIns::new(cluster),
             window: Window::new(WINDOW_BYTES_MIN, bytes_in_flight_max),
         }
     }
@@ -108,8 +103,12 @@ impl ChunkWriter {
     /// the chunk's session has ended.
     pub(crate) async fn put(&self, chunk: &FreshChunk) -> Result<(), FsError> {
         let room = self.window.admit(chunk.payload().len()).await;
-        self.checksums.compute(chunk).await;
-        let transfer = self.bulk.cluster().uploads.begin(chunk.payload().len());
+        let cluster = self.bulk.cluster();
+        // A node hashes the chunks of a mount token anyway. The CRCs protect them on their way.
+        if !(cluster.connector().has_token() && cluster.nodes(|nodes| nodes.returns_digests)) {
+            self.checksums.compute(chunk).await;
+        }
+        let transfer = cluster.uploads.begin(chunk.payload().len());
         if !Box::pin(self.put_through_stand_in(chunk)).await
             && let Err(error) = self.put_through_leader(chunk).await
         {
@@ -151,7 +150,10 @@ impl ChunkWriter {
             };
             let (response, ..) = answer.ok_or(FsError::Io)?;
             match response.status() {
-                ChunkStatus::Ok => return Ok(()),
+                ChunkStatus::Ok => {
+                    chunk.learn_digest(&response);
+                    return Ok(());
+                }
                 ChunkStatus::NoSpace => return Err(FsError::NoSpace),
                 ChunkStatus::Denied => return Err(FsError::ChunkDead),
                 ChunkStatus::Corrupt if corrupt < CORRUPT_MAX => corrupt += 1,

@@ -110,10 +110,7 @@ impl Client {
         }
         let closing = CancellationToken::new();
         let guard = closing.clone().drop_guard();
-        let cluster = Cluster::new(options.addresses, connector, closing.clone());
-        cluster
-            .is_in_node
-            .store(options.own_node.is_some(), std::sync::atomic::Ordering::Relaxed);
+        let cluster = Cluster::new(options.addresses, connector, options.own_node, closing.clone());
         if let Some(id) = options.cluster {
             cluster.nodes(|nodes| nodes.pin(id));
         }
@@ -121,7 +118,7 @@ impl Client {
             cluster.nodes(|nodes| crate::remembered::recall(path, nodes));
         }
         let calls = LeaderLink::new(cluster.clone());
-        let chunk_writer = ChunkWriter::new(cluster.clone(), options.bytes_in_flight_max, options.own_node);
+        let chunk_writer = ChunkWriter::new(cluster.clone(), options.bytes_in_flight_max);
         let tasks = &options.tasks;
         tasks.supervise_until_done("client-leader", cluster.clone(), async |cluster| {
             cluster.until_closed(cluster.follow_leader()).await;

@@ -10,28 +10,32 @@
 //! This module does not know calls, sessions or chunks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::StreamExt;
 use parking_lot::{Mutex, MutexGuard};
 use quorumfs_flow::{Activity, LinkMeter};
 use quorumfs_proto::{ChunkId, Member, NodeId, SessionId, SessionSecret};
-use quorumfs_wire::calls::describe;
+use quorumfs_wire::calls::{ReplyStream, describe};
 use quorumfs_wire::mount_token::Refuser;
-use quorumfs_wire::{DiscoverResponse, SessionHello, Ticket};
+use quorumfs_wire::{
+    DiscoverResponse, PutChunkRequest, PutChunkResponse, SessionHello, Ticket, chunk_stream,
+};
 use tokio::sync::{Notify, watch};
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
 
 use crate::clock::LeaderClock;
-use crate::connector::{Backoff, Connector};
+use crate::connector::{Backoff, Connector, Purpose};
 use crate::discovery::{Replies, Search, Suspect};
 use crate::grant::Grant;
 use crate::interface::ChunkPart;
 use crate::lease::Lease;
 use crate::node_addresses::NodeAddresses;
+use crate::own_node::OwnNode;
 use crate::questions::Questions;
 use crate::tickets::Tickets;
 use crate::time_limit::with_notice;
@@ -83,8 +87,7 @@ pub(crate) struct Cluster {
     pub(crate) space_progress: Activity,
     /// When the leader last decided a call.
     pub(crate) decisions: Activity,
-    /// Whether the client runs in a node, which must serve again once the revocation of its key is undone.
-    pub(crate) is_in_node: AtomicBool,
+    pub(crate) own_node: Option<Arc<dyn OwnNode>>,
     /// With a mount token, this is set before the first leader is known.
     grant: OnceLock<Grant>,
     pub(crate) tickets: Tickets,
@@ -124,6 +127,7 @@ impl Cluster {
     pub(crate) fn new(
         addresses: Vec<String>,
         connector: Connector,
+        own_node: Option<Arc<dyn OwnNode>>,
         closing: CancellationToken,
     ) -> Arc<Cluster> {
         let state = State {
@@ -133,6 +137,7 @@ impl Cluster {
         };
         Arc::new(Cluster {
             connector,
+            own_node,
             state: Mutex::new(state),
             closing,
             ..Cluster::default()
@@ -199,7 +204,8 @@ impl Cluster {
             return false;
         }
         let since = *self.state.lock().refused_since.get_or_insert_with(Instant::now);
-        self.is_in_node.load(Ordering::Relaxed) || since.elapsed() < NEW_CERTIFICATE_WAIT
+        // A node must serve again once the revocation of its key is undone.
+        self.own_node.is_some() || since.elapsed() < NEW_CERTIFICATE_WAIT
     }
 
     pub(crate) fn lease(&self) -> &Lease {
@@ -256,6 +262,31 @@ impl Cluster {
     /// Whether a member is known to be at `address`. A configured address may belong to a node that has left.
     pub(crate) fn has_member_at(&self, address: &str) -> bool {
         self.state.lock().nodes.member_at(address).is_some()
+    }
+
+    /// Returns the node in whose process the client runs, if that is the member at `address`.
+    pub(crate) fn own_node_at(&self, address: &str) -> Option<Arc<dyn OwnNode>> {
+        let own = self.own_node.as_ref()?;
+        (self.state.lock().nodes.member_at(address)?.id == own.id()).then(|| own.clone())
+    }
+
+    /// Opens a stream of puts to the node at `address`.
+    pub(crate) async fn open_puts(
+        &self,
+        address: &str,
+        purpose: Purpose,
+        requests: ReceiverStream<PutChunkRequest>,
+    ) -> Result<Response<ReplyStream<PutChunkResponse>>, Status> {
+        if let Some(own) = self.own_node_at(address) {
+            return Ok(Response::new(own.put_chunks(requests)));
+        }
+        let request = self.connector.with_token(chunk_stream::request(requests));
+        let opened = self
+            .connector
+            .client(address, purpose)?
+            .put_chunks(request)
+            .await?;
+        Ok(opened.map(StreamExt::boxed))
     }
 
     /// Returns the addresses of the leaders that were replaced since the last call.

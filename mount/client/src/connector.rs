@@ -194,7 +194,7 @@ impl Connector {
             }
         };
         let channel = endpoint.connect_with_connector_lazy(tower::service_fn(connect));
-        Ok(FileSystemClient::new(chunk_stream::channel(channel))
+        Ok(FileSystemClient::new(Channel(channel))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX))
     }

@@ -81,6 +81,8 @@ impl KeepAlive {
                     ticks.reset();
                 }
             }
+            // Every mount and every node has a client, so the pool needs no timer of its own.
+            quorumfs_proto::chunk_buffer::release_idle();
             // Only commands carry the low-water mark, so an idle client would keep the chunks of a refused
             // write alive.
             if release.as_ref().is_none_or(JoinHandle::is_finished)

@@ -17,14 +17,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorumfs_wire::calls::{
-    CallError, Limits, Multiplexer, Numbered, OnSend, ProgressReport, Resend, next_reply,
+    CallError, Limits, Multiplexer, Numbered, OnSend, ProgressReport, ReplyStream, Resend, next_reply,
 };
 use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Response, Status, Streaming};
+use tonic::{Response, Status};
 
 use crate::cluster::{Cluster, LeaderView};
-use crate::connector::{Backoff, NodeClient, Purpose};
+use crate::connector::Backoff;
 use crate::lease::{BootTime, boot_time};
 
 /// Interval at which outstanding requests are checked: a quarter of [`SILENCE_MS_MAX`].
@@ -44,8 +44,6 @@ const RESEND_AFTER_MS_MAX: u64 = 30_000;
 pub(crate) trait Protocol: Clone + Send + Sync + 'static {
     /// Name in the log.
     const NAME: &'static str;
-    /// Use of the connection.
-    const PURPOSE: Purpose;
     /// Maximum number of outstanding requests.
     const OUTSTANDING_MAX: usize;
     /// Time after which a response is considered lost while other responses arrive.
@@ -54,10 +52,10 @@ pub(crate) trait Protocol: Clone + Send + Sync + 'static {
     type Response: Numbered + ProgressReport + Send + 'static;
 
     fn open(
-        client: &mut NodeClient,
+        address: &str,
         requests: ReceiverStream<Self::Request>,
         cluster: &Cluster,
-    ) -> impl Future<Output = Result<Response<Streaming<Self::Response>>, Status>> + Send;
+    ) -> impl Future<Output = Result<Response<ReplyStream<Self::Response>>, Status>> + Send;
 
     /// Completes `request` just before it is sent. `_greeted` is the session that the stream knows, 0 for
     /// none; it is updated if `request` announces another.
@@ -293,11 +291,7 @@ struct Stream<'a, P: Protocol> {
 impl<P: Protocol> Stream<'_, P> {
     async fn serve(&mut self, address: &str, leader_views: &mut watch::Receiver<LeaderView>) -> End {
         let LeaderLink { cluster, calls } = self.link;
-        let mut client = match cluster.connector().client(address, P::PURPOSE) {
-            Ok(client) => client,
-            Err(status) => return End::Broken(status.message().to_owned()),
-        };
-        let mut open = std::pin::pin!(P::open(&mut client, calls.attach(), cluster));
+        let mut open = std::pin::pin!(P::open(address, calls.attach(), cluster));
         // An idle link needs no checks, unless a suspicion has to be cleared.
         let next_check = |is_suspected: bool| async move {
             if !is_suspected {

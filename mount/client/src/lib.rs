@@ -63,6 +63,7 @@ mod machine;
 mod mutation;
 mod node_addresses;
 mod options;
+mod own_node;
 mod questions;
 mod reclaim;
 mod remembered;
@@ -86,6 +87,7 @@ pub use interface::{
     SendHandler, UnlinkedHandler, WriteBackHolder, take_reply,
 };
 pub use options::{ClientOptions, ConnectError};
+pub use own_node::OwnNode;
 pub use quorumfs_flow::Activity;
 pub use quorumfs_wire::mount_token::MountToken;
 pub use reserve::with_reserve;

@@ -41,6 +41,8 @@ pub(crate) struct NodeAddresses {
     groups: KnownGroups,
     allows_stand_ins: bool,
     allows_own_stand_in: bool,
+    /// Whether the nodes compute the SHA-256 of the chunks of a client with a mount token.
+    pub(crate) returns_digests: bool,
 }
 
 impl NodeAddresses {
@@ -226,6 +228,7 @@ impl NodeAddresses {
         };
         self.allows_stand_ins = view.allows_stand_ins;
         self.allows_own_stand_in = view.allows_own_stand_in;
+        self.returns_digests = view.returns_digests;
     }
 
     /// Adopts the changes of placement groups that the leader has sent.

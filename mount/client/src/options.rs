@@ -10,6 +10,7 @@ use quorumfs_wire::mount_token::MountToken;
 use tokio::sync::mpsc;
 
 use crate::disk_cache::DiskCache;
+use crate::own_node::OwnNode;
 use crate::token_file::TokenFile;
 
 /// Time for which [`crate::Client::connect`] looks for a leader if no `call_timeout` is set: long enough for
@@ -35,7 +36,7 @@ pub struct ClientOptions {
     /// The only cluster to accept. Without it, the responses of the nodes decide.
     pub cluster: Option<quorumfs_proto::ClusterId>,
     /// The node in whose process the client runs, if any.
-    pub own_node: Option<quorumfs_proto::NodeId>,
+    pub own_node: Option<Arc<dyn OwnNode>>,
     /// Description for administrators: host, process, mount point.
     pub description: String,
     /// Maximum time of a call, after which it fails with [`quorumfs_proto::FsError::TimedOut`]; `None` means

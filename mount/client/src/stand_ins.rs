@@ -17,9 +17,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorumfs_flow::{Activity, BULK_BYTES_MIN, LinkMeter, Window};
-use quorumfs_proto::NodeId;
 use quorumfs_wire::calls::{NodeCalls, NodeLimits};
-use quorumfs_wire::chunk_stream;
 use quorumfs_wire::{ChunkStatus, NodeRef, PutChunkRequest, PutChunkResponse};
 
 use crate::chunk::FreshChunk;
@@ -46,7 +44,6 @@ const LIMITS: NodeLimits = NodeLimits {
 /// The streams of puts to nodes other than the leader.
 pub(crate) struct StandIns {
     cluster: Arc<Cluster>,
-    own_node: Option<NodeId>,
     nodes: Mutex<HashMap<String, Arc<StandIn>>>,
 }
 
@@ -61,10 +58,9 @@ pub(crate) struct StandIn {
 }
 
 impl StandIns {
-    pub(crate) fn new(cluster: Arc<Cluster>, own_node: Option<NodeId>) -> StandIns {
+    pub(crate) fn new(cluster: Arc<Cluster>) -> StandIns {
         StandIns {
             cluster,
-            own_node,
             nodes: Mutex::default(),
         }
     }
@@ -75,9 +71,10 @@ impl StandIns {
 
     /// Returns the first usable holder of `chunk`; `None` if the chunk is to go to the leader.
     pub(crate) fn choose(&self, chunk: &FreshChunk) -> Option<Arc<StandIn>> {
+        let own = self.cluster.own_node.as_ref().map(|own| own.id());
         let (holders, all) = self.cluster.nodes(|nodes| {
             let is_bulk = chunk.payload().len() >= BULK_BYTES_MIN;
-            let holders = is_bulk.then(|| nodes.stand_ins_for(chunk.id(), self.own_node))?;
+            let holders = is_bulk.then(|| nodes.stand_ins_for(chunk.id(), own))?;
             (!holders.is_empty()).then(|| (holders, nodes.addresses()))
         })?;
         let leader = self.cluster.leader_address()?;
@@ -122,6 +119,7 @@ impl StandIns {
             biased;
             answer = node.calls.call(request, ()) => match answer {
                 Ok(answer) if answer.status() == ChunkStatus::Ok && !answer.holders.is_empty() => {
+                    chunk.learn_digest(&answer);
                     transfer.complete();
                     *node.latest_put.lock() = Some((began, began.elapsed()));
                     return Some(answer.holders);
@@ -154,11 +152,11 @@ impl StandIns {
 
     fn connect(&self, address: &str) -> Arc<StandIn> {
         let at = address.to_string();
-        let connector = self.cluster.connector().clone();
+        let cluster = self.cluster.clone();
         let calls = NodeCalls::new(LIMITS, Activity::default(), move |requests| {
-            let client = connector.client(&at, Purpose::Bulk);
-            let request = connector.with_token(chunk_stream::request(requests));
-            async move { client?.put_chunks(request).await }
+            let cluster = cluster.clone();
+            let at = at.clone();
+            async move { cluster.open_puts(&at, Purpose::Bulk, requests).await }
         });
         Arc::new(StandIn {
             address: address.to_string(),

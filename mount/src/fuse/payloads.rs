@@ -22,6 +22,7 @@ use bytes::Bytes;
 use nix::sys::statfs::{FsType, fstatfs};
 use parking_lot::Mutex;
 use quorumfs_proto::FsError;
+use quorumfs_proto::chunk_buffer::copy_of;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -76,14 +77,14 @@ impl WaitingPayloads {
     pub fn take(&self, data: &[u8]) -> Payload {
         let bytes = data.len() as u32;
         match Arc::clone(&self.memory).try_acquire_many_owned(bytes) {
-            Ok(permit) => Payload::Memory(Bytes::copy_from_slice(data), Some(permit)),
+            Ok(permit) => Payload::Memory(copy_of(data), Some(permit)),
             Err(_) => match self.store_in_file(data) {
                 Ok(slot) => Payload::File(slot, bytes, Arc::clone(&self.memory)),
                 Err(error) => {
                     self.reported.call_once(|| {
                         tracing::warn!(%error, "pending writes exceed their memory limit because they cannot spill to disk; check /var/tmp");
                     });
-                    Payload::Memory(Bytes::copy_from_slice(data), None)
+                    Payload::Memory(copy_of(data), None)
                 }
             },
         }

@@ -130,7 +130,7 @@ impl Header {
         bytes.extend_from_slice(&VERSION.to_le_bytes());
         bytes.extend_from_slice(&self.number.to_le_bytes());
         bytes.extend_from_slice(&self.content);
-        bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_le_bytes());
+        bytes.extend_from_slice(&crc_fast::crc32_iscsi(&bytes).to_le_bytes());
         crate::disk::waiting_for_quota(|| file.write_all_at(&bytes, slot * BLOCK_BYTES))
     }
 }
@@ -138,7 +138,7 @@ impl Header {
 /// Returns the version, header number and data of a slot, or `None` if it is corrupt.
 fn decode(bytes: &[u8; SLOT_BYTES]) -> Option<(u32, u32, [u8; CONTENT_BYTES])> {
     let (body, crc) = bytes.split_last_chunk::<4>()?;
-    if crc32c::crc32c(body) != u32::from_le_bytes(*crc) || !body.starts_with(&MAGIC) {
+    if crc_fast::crc32_iscsi(body) != u32::from_le_bytes(*crc) || !body.starts_with(&MAGIC) {
         return None;
     }
     let number_at = |at: usize| Some(u32::from_le_bytes(body.get(at..at + 4)?.try_into().ok()?));

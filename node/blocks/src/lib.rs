@@ -121,10 +121,13 @@ struct Sum {
 
 impl Sum {
     fn of(block: u64, header: u32, bytes: &[u8]) -> Sum {
-        let crc = crc32c::crc32c_append(crc32c::crc32c(&block.to_le_bytes()), &header.to_le_bytes());
+        let mut crc = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
+        for part in [&block.to_le_bytes()[..], &header.to_le_bytes(), bytes] {
+            crc.update(part);
+        }
         Sum {
             header,
-            crc: crc32c::crc32c_append(crc, bytes),
+            crc: crc.finalize() as u32,
         }
     }
 

@@ -14,6 +14,7 @@ use futures::{Stream, StreamExt};
 use openraft::alias::SnapshotOf;
 use openraft::storage::RaftSnapshotBuilder;
 use parking_lot::Mutex;
+use quorumfs_proto::crc::crc32c_append;
 use quorumfs_wire as wire;
 use quorumfs_wire::snapshot_part::Part;
 use tokio::sync::mpsc;
@@ -149,14 +150,14 @@ pub fn parts(
             put_row(&mut buffer, &row?);
             rows += 1;
             if buffer.len() >= PIECE_BYTES {
-                crc = crc32c::crc32c_append(crc, &buffer);
+                crc = crc32c_append(crc, &buffer);
                 let full = std::mem::replace(&mut buffer, BytesMut::with_capacity(PIECE_BYTES));
                 if !send(Part::Rows(full.freeze())) {
                     return Ok(());
                 }
             }
         }
-        crc = crc32c::crc32c_append(crc, &buffer);
+        crc = crc32c_append(crc, &buffer);
         if send(Part::Rows(buffer.freeze())) {
             send(Part::End(wire::SnapshotEnd { rows, crc }));
         }
@@ -230,7 +231,7 @@ pub async fn receive_rows(
             Part::Header(_) => return Err(ReceiveError::Malformed("a second header")),
             Part::Rows(bytes) => {
                 received_bytes += bytes.len() as u64;
-                crc = crc32c::crc32c_append(crc, &bytes);
+                crc = crc32c_append(crc, &bytes);
                 let rows = take_rows(bytes).ok_or(ReceiveError::Malformed("a broken row"))?;
                 row_count += rows.len() as u64;
                 let added = quorumfs_runtime::blocking(move || {

@@ -226,7 +226,7 @@ impl Transport {
                 }))
             }
         }));
-        let channel = chunk_stream::channel(channel);
+        let channel = Channel(channel);
         channels.insert(key, (channel.clone(), arrivals.clone()));
         Ok((channel, arrivals))
     }

@@ -1,19 +1,23 @@
-//! Writes full-size chunks with `O_DIRECT`, bypassing the page cache.
+//! Writes and reads full-size chunks with `O_DIRECT`, bypassing the page cache.
 //!
 //! A large file arrives as chunks of [`CHUNK_BYTES_MAX`]. Caching them would cost more CPU time than all
 //! other work on them, and would evict more useful pages. Their records consist of whole pages, which allows
-//! direct writes.
+//! direct I/O. A second reader of such a chunk uses the disk again.
 //!
 //! A direct write is not durable until the caller flushes the file.
 
 use std::fs::{File, OpenOptions};
-use std::io;
+use std::io::{self, IoSliceMut};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
+use bytes::Bytes;
+use nix::errno::Errno;
+use quorumfs_proto::chunk_buffer::ChunkBuffer;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 
-use super::record::PAGE_BYTES;
+use super::record::{Layout, PAGE_BYTES};
 use super::segment::write_parts;
 
 /// Maximum number of records per write. The disk processes them in parallel, which hides its latency.
@@ -71,6 +75,45 @@ impl DirectFile {
         pages.push(&self.buffer[from..]);
         write_parts(&self.file, at, &pages)
     }
+}
+
+/// Reads the full-size record at `layout` of the file at `path` with one request to the disk. Returns its
+/// header with the block CRCs, and its payload.
+///
+/// # Errors
+/// [`io::ErrorKind::InvalidInput`] if the filesystem does not support this read.
+pub fn read_record(path: &Path, layout: Layout) -> io::Result<(Vec<u8>, Bytes)> {
+    /// A header may straddle two pages.
+    #[repr(align(4096))]
+    struct HeadPages([u8; 2 * PAGE]);
+
+    let file = File::options()
+        .read(true)
+        .custom_flags(libc::O_DIRECT)
+        .open(path)?;
+    let head_from = (layout.position % PAGE_BYTES) as usize;
+    let mut at = layout.position - head_from as u64;
+    let mut pages = HeadPages([0; _]);
+    let head = &mut pages.0[..(layout.payload_at() - at) as usize];
+    let mut payload = ChunkBuffer::take();
+    let mut rest = &mut [IoSliceMut::new(head), IoSliceMut::new(&mut payload)][..];
+    while !rest.is_empty() {
+        let (parts, count) = (rest.as_ptr().cast(), rest.len() as libc::c_int);
+        // SAFETY: `IoSliceMut` has the layout of `iovec`, and the kernel writes only within the slices.
+        match Errno::result(unsafe { libc::preadv2(file.as_raw_fd(), parts, count, at as libc::off_t, 0) }) {
+            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(read) => {
+                at += read as u64;
+                IoSliceMut::advance_slices(&mut rest, read as usize);
+            }
+            Err(Errno::EINTR) => {}
+            Err(errno) => return Err(errno.into()),
+        }
+    }
+    Ok((
+        head[head_from..][..layout.head_bytes()].to_vec(),
+        payload.freeze(),
+    ))
 }
 
 #[cfg(test)]

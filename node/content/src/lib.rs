@@ -31,6 +31,7 @@ mod options;
 mod places;
 mod quarantine;
 mod read_only;
+mod reading;
 mod reclaim;
 mod record;
 mod rewrite;

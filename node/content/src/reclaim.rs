@@ -33,6 +33,7 @@ use quorumfs_proto::{ChunkId, Sha256};
 
 use super::error::{ContentError, cannot};
 use super::index::Removed;
+use super::reading::record_at;
 use super::record::PAGE_ALIGNED_FROM_BYTES;
 use super::saved_index;
 use super::segment::{Sealing, Segment, holes, is_in_hole, punch};
@@ -126,7 +127,7 @@ impl ContentStore {
         let Some((place, segment)) = self.index.get_quarantined(id) else {
             return Ok(false);
         };
-        match self.verify_at(id, &segment, place) {
+        match self.verify_record(record_at(id, &segment, place)) {
             Ok((sha256, _)) if named.is_none_or(|named| named == sha256) => Ok(self.index.reinstate(id)),
             Err(error) if !error.is_corruption() => Err(error),
             Ok(_) | Err(_) => Ok(false),

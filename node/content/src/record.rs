@@ -28,6 +28,7 @@
 //! This module does no I/O.
 
 use bytes::BufMut as _;
+use quorumfs_proto::crc::{crc32c, crc32c_append};
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 use quorumfs_proto::{ChunkId, SessionId, Sha256};
 
@@ -135,8 +136,8 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 }
 
 fn record_crc(head: &[u8]) -> u32 {
-    let crc = crc32c::crc32c(&head[MARK_BYTES..CRC_AT]);
-    crc32c::crc32c_append(crc, &head[CRC_AT + 4..])
+    let crc = crc32c(&head[MARK_BYTES..CRC_AT]);
+    crc32c_append(crc, &head[CRC_AT + 4..])
 }
 
 impl RecordHeader {
@@ -215,7 +216,7 @@ pub fn encode_segment_header(sequence: u32, salt: u64) -> [u8; SEGMENT_HEADER_BY
     fields.put_u32_le(FORMAT_VERSION);
     fields.put_u32_le(sequence);
     fields.put_u64_le(salt);
-    let crc = crc32c::crc32c(&out[..24]);
+    let crc = crc32c(&out[..24]);
     out[24..28].copy_from_slice(&crc.to_le_bytes());
     out
 }
@@ -223,7 +224,7 @@ pub fn encode_segment_header(sequence: u32, salt: u64) -> [u8; SEGMENT_HEADER_BY
 /// Returns the format version in a segment's header; `None` if the header is corrupt or was never written.
 pub fn segment_version(header: &[u8]) -> Option<u32> {
     let header = header.get(..SEGMENT_HEADER_BYTES as usize)?;
-    (u64_at(header, 0) == SEGMENT_MAGIC && crc32c::crc32c(&header[..24]) == u32_at(header, 24))
+    (u64_at(header, 0) == SEGMENT_MAGIC && crc32c(&header[..24]) == u32_at(header, 24))
         .then(|| u32_at(header, 8))
 }
 
@@ -331,7 +332,7 @@ impl Footer {
             out.put_u32_le(entry.position_units);
             out.put_u32_le(entry.length);
         }
-        let entries_crc = crc32c::crc32c(&out);
+        let entries_crc = crc32c(&out);
         out.extend(table.dead.iter().map(|dead| if *dead { DEAD_STATE } else { 0 }));
 
         let trailer_at = footer_bytes - TRAILER_BYTES;
@@ -341,7 +342,7 @@ impl Footer {
         out.put_u64_le(position);
         out.put_u32_le(count);
         out.put_u32_le(entries_crc);
-        out.put_u32_le(crc32c::crc32c(&out[trailer_at..]));
+        out.put_u32_le(crc32c(&out[trailer_at..]));
         out.resize(footer_bytes, 0);
         (footer, out)
     }
@@ -351,7 +352,7 @@ impl Footer {
         let trailer = trailer.get(..TRAILER_BYTES)?;
         if u64_at(trailer, 0) != TRAILER_MAGIC
             || u64_at(trailer, 8) != salt
-            || crc32c::crc32c(&trailer[..32]) != u32_at(trailer, 32)
+            || crc32c(&trailer[..32]) != u32_at(trailer, 32)
         {
             return None;
         }
@@ -368,7 +369,7 @@ impl Footer {
         let trailer = bytes.last_chunk::<TRAILER_BYTES>()?;
         let (entries, rest) = bytes.split_at_checked(count * ENTRY_BYTES)?;
         let states = rest.get(..count)?;
-        if crc32c::crc32c(entries) != u32_at(trailer, 28) {
+        if crc32c(entries) != u32_at(trailer, 28) {
             return None;
         }
         let (entries, _) = entries.as_chunks::<ENTRY_BYTES>();

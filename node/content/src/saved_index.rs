@@ -19,6 +19,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::{Buf as _, BufMut as _};
 use quorumfs_blocks::disk::within_quota;
+use quorumfs_proto::crc::crc32c_append;
 use quorumfs_proto::{ChunkId, SessionId};
 
 use super::error::{ContentError, cannot};
@@ -60,7 +61,7 @@ struct Frames<Stream> {
 
 impl<Stream: Write> Frames<Stream> {
     fn write(&mut self, payload: &[u8]) -> io::Result<()> {
-        self.crc = crc32c::crc32c_append(self.crc, payload);
+        self.crc = crc32c_append(self.crc, payload);
         let length = payload.len() as u32;
         self.stream
             .write_all(&[&length.to_le_bytes()[..], payload, &self.crc.to_le_bytes()].concat())
@@ -75,7 +76,7 @@ impl<Stream: Read> Frames<Stream> {
         let mut payload = vec![0; FRAME_BYTES_MAX.min(u32::from_le_bytes(number) as usize)];
         self.stream.read_exact(&mut payload)?;
         self.stream.read_exact(&mut number)?;
-        self.crc = crc32c::crc32c_append(self.crc, &payload);
+        self.crc = crc32c_append(self.crc, &payload);
         if number != self.crc.to_le_bytes() {
             return Err(io::Error::new(
                 ErrorKind::InvalidData,

@@ -16,11 +16,10 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use quorumfs_blocks::disk::Disk;
-use quorumfs_proto::limits::BLOCK_BYTES;
 use quorumfs_proto::measure::HistogramSnapshot;
 use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Sha256};
 use quorumfs_runtime::directories::create_private_dirs;
-use quorumfs_runtime::file_reads::{Source, read_from, start_reading};
+use quorumfs_runtime::file_reads::{Source, start_reading};
 
 use super::error::{ContentError, Stopped, cannot};
 use super::fault::Fault;
@@ -30,7 +29,8 @@ use super::options::{ContentOptions, Unlisted};
 use super::places::RecordLocation;
 use super::quarantine::{Unreadable, quarantine_directory, quarantined_files};
 use super::read_only::{inspect_segment, open_for_marks};
-use super::record::{PAGE_ALIGNED_FROM_BYTES, RecordHeader, SEGMENT_HEADER_BYTES};
+use super::reading::{Blocks, Record, record_at};
+use super::record::{PAGE_ALIGNED_FROM_BYTES, SEGMENT_HEADER_BYTES};
 use super::saved_index::{self, Listed};
 use super::scan::{Condition, has_intact_header, open_segment};
 use super::segment::{Saved, Segment, drop_cached, parse_file_name};
@@ -324,10 +324,7 @@ impl ContentStore {
     /// Returns the verified blocks of `id` that contain `offset..offset + length` (fewer at the end of the
     /// chunk). Blocks.
     pub fn read(&self, id: ChunkId, offset: u32, length: u32) -> Result<ChunkRange, ContentError> {
-        self.with_place(id, |segment, place| {
-            let (_, range) = self.read_record(id, segment, place, offset, length)?;
-            Ok(range)
-        })
+        self.with_record(id, |record| Ok(self.read_record(record, offset, length)?.1))
     }
 
     /// Like [`ContentStore::read`], but only from the page cache, so it never waits for the disk. After
@@ -336,71 +333,68 @@ impl ContentStore {
         self.writer.fault.check_readable().ok()?;
         let (place, segment) = self.index.get(id)?;
         let file = self.files.get(&segment.sequence)?;
-        let (_, range) = read_blocks(id, &segment, (Source::PageCache, &file), place, offset, length).ok()?;
-        Some(range)
+        let read = record_at(id, &segment, place).read(Source::PageCache, &file, offset, length);
+        Some(read.ok()?.1)
     }
 
     /// Returns all of `id`, verified block by block. Blocks.
     pub fn read_whole(&self, id: ChunkId) -> Result<Chunk, ContentError> {
-        self.with_place(id, |segment, place| {
-            let (sha256, range) = self.read_record(id, segment, place, 0, place.length)?;
+        self.with_record(id, |record| {
+            let (sha256, range) = self.read_record(record, 0, record.layout.length)?;
             let whole = range.into_chunk(id, sha256);
-            whole.map_err(|_| ContentError::Corrupt {
-                id,
-                what: "its length is not that of its record",
-            })
+            whole.map_err(|_| record.corrupt("its length is not that of its record"))
         })
     }
 
     /// Reads all of `id` from the disk, not from memory, and compares it with its CRCs and with the SHA-256
     /// that its writer computed. Returns digest and length. Blocks.
     pub fn verify(&self, id: ChunkId) -> Result<(Sha256, u32), ContentError> {
-        self.with_place(id, |segment, place| self.verify_at(id, segment, place))
+        self.with_record(id, |record| self.verify_record(record))
     }
 
-    /// Like [`ContentStore::verify`], for the record at `place`.
-    pub(super) fn verify_at(
-        &self,
-        id: ChunkId,
-        segment: &Segment,
-        place: RecordLocation,
-    ) -> Result<(Sha256, u32), ContentError> {
-        let layout = place.layout();
-        let file = self.file(segment)?;
-        drop_cached(&file, layout.position, layout.record_bytes());
-        // Readahead would fetch the next records, which their own check then drops.
-        start_reading(&file, layout.position..layout.end());
-        let (sha256, range) = self.read_record(id, segment, place, 0, place.length)?;
-        let payload = range.into_parts().1;
-        if Sha256::of(&payload) != sha256 {
-            return Err(ContentError::Corrupt {
-                id,
-                what: "it does not match its SHA-256",
-            });
+    /// Like [`ContentStore::verify`], for a given record.
+    pub(super) fn verify_record(&self, record: Record<'_>) -> Result<(Sha256, u32), ContentError> {
+        let layout = record.layout;
+        let (sha256, range) = match self.read_directly(record, 0, layout.length)? {
+            Some(blocks) => blocks,
+            None => {
+                let file = self.file(record.segment)?;
+                drop_cached(&file, layout.position, layout.record_bytes());
+                // Readahead would fetch the next records, which their own check then drops.
+                start_reading(&file, layout.position..layout.end());
+                record.read(Source::Disk, &file, 0, layout.length)?
+            }
+        };
+        if Sha256::of(range.payload()) != sha256 {
+            return Err(record.corrupt("it does not match its SHA-256"));
         }
-        Ok((sha256, payload.len() as u32))
+        Ok((sha256, layout.length))
     }
 
     /// Whether the store has other data under `id`, according to the record's header. An unreadable header is
     /// no evidence. Blocks if the store has the chunk.
     pub fn differs(&self, id: ChunkId, sha256: Sha256, length: u32) -> bool {
-        let found = self.with_place(id, |segment, place| {
-            let file = self.file(segment)?;
-            read_header(id, segment, (Source::Disk, &file), place)
+        let found = self.with_record(id, |record| {
+            let Record { segment, layout, .. } = record;
+            let stored = match self.writer.recent_digest(segment.sequence, layout.position) {
+                Some(stored) => stored,
+                None => record.read_header(Source::Disk, &*self.file(segment)?)?.0.sha256,
+            };
+            Ok((stored, layout.length))
         });
-        found.is_ok_and(|(header, _)| (header.sha256, header.layout.length) != (sha256, length))
+        found.is_ok_and(|found| found != (sha256, length))
     }
 
     /// Returns the location of `id` for a read of `length` bytes at `offset`. The disk begins that read, so
     /// that it need not come back for it. Verifies the record's header, but not its payload. Blocks on disk
     /// I/O.
     pub fn place(&self, id: ChunkId, offset: u32, length: u32) -> Result<ChunkPlace, ContentError> {
-        self.with_place(id, |segment, place| {
-            let file = self.prepare_read(segment, place, offset, length)?;
-            let (header, block_crcs) = read_header(id, segment, (Source::Disk, &file), place)?;
-            let path = std::path::absolute(&segment.path).map_err(cannot("find", &segment.path))?;
+        self.with_record(id, |record| {
+            let file = self.prepare_read(record, offset, length)?;
+            let (header, block_crcs) = record.read_header(Source::Disk, &file)?;
+            let path = &record.segment.path;
             Ok(ChunkPlace {
-                path,
+                path: std::path::absolute(path).map_err(cannot("find", path))?,
                 position: header.layout.payload_at(),
                 length: header.layout.length,
                 block_crcs,
@@ -527,17 +521,17 @@ impl ContentStore {
         async move { fault.failure().await }
     }
 
-    /// Calls `with` with the location of `id`, and retries if the chunk has moved meanwhile.
-    fn with_place<T>(
+    /// Calls `with` with the record of `id`, and retries if the chunk has moved meanwhile.
+    fn with_record<T>(
         &self,
         id: ChunkId,
-        with: impl Fn(&Segment, RecordLocation) -> Result<T, ContentError>,
+        with: impl Fn(Record<'_>) -> Result<T, ContentError>,
     ) -> Result<T, ContentError> {
         self.writer.fault.check_readable()?;
         let mut attempt = 1;
         loop {
             let (place, segment) = self.index.get(id).ok_or(ContentError::NotFound { id })?;
-            let result = with(&segment, place);
+            let result = with(record_at(id, &segment, place));
             let moved = result.is_err() && self.index.get(id).is_none_or(|(now, _)| now != place);
             if !moved || attempt == READ_ATTEMPTS_MAX {
                 return result;
@@ -546,33 +540,40 @@ impl ContentStore {
         }
     }
 
-    /// Returns the digest that the writer of the chunk computed, and the requested blocks.
-    fn read_record(
-        &self,
-        id: ChunkId,
-        segment: &Segment,
-        place: RecordLocation,
-        offset: u32,
-        length: u32,
-    ) -> Result<(Sha256, ChunkRange), ContentError> {
-        let file = self.prepare_read(segment, place, offset, length)?;
-        read_blocks(id, segment, (Source::Disk, &file), place, offset, length)
+    fn read_record(&self, record: Record<'_>, offset: u32, length: u32) -> Result<Blocks, ContentError> {
+        if let Some(blocks) = self.read_directly(record, offset, length)? {
+            return Ok(blocks);
+        }
+        record.read(
+            Source::Disk,
+            &*self.prepare_read(record, offset, length)?,
+            offset,
+            length,
+        )
     }
 
-    /// Returns the file of `segment`, after the disk has begun to read a range of the record at `place`.
-    fn prepare_read(
+    /// Returns `None` if the read is to go through the page cache.
+    fn read_directly(
         &self,
-        segment: &Segment,
-        place: RecordLocation,
+        record: Record<'_>,
         offset: u32,
         length: u32,
-    ) -> Result<Arc<File>, ContentError> {
-        let file = self.file(segment)?;
+    ) -> Result<Option<Blocks>, ContentError> {
+        if !record.suits_direct_read(length) {
+            return Ok(None);
+        }
+        let _in_order = self.long_reads.lock();
+        record.read_directly(offset, length)
+    }
+
+    /// Returns the file of `record`, after the disk has begun to read a range of it.
+    fn prepare_read(&self, record: Record<'_>, offset: u32, length: u32) -> Result<Arc<File>, ContentError> {
+        let file = self.file(record.segment)?;
+        let layout = record.layout;
         // Readahead would fetch chunks that other nodes serve. Small records keep it, because it fetches many
         // of them with one request to the disk.
-        if place.length >= PAGE_ALIGNED_FROM_BYTES {
-            let layout = place.layout();
-            let at = |offset: u32| layout.payload_at() + u64::from(offset.min(place.length));
+        if layout.length >= PAGE_ALIGNED_FROM_BYTES {
+            let at = |offset: u32| layout.payload_at() + u64::from(offset.min(layout.length));
             let _in_order = (length >= PAGE_ALIGNED_FROM_BYTES).then(|| self.long_reads.lock());
             start_reading(&file, layout.position..layout.payload_at());
             start_reading(&file, at(offset)..at(offset.saturating_add(length)));
@@ -661,77 +662,4 @@ fn list_segments(directory: &Path) -> Result<Vec<Listed>, ContentError> {
     }
     segments.sort_unstable();
     Ok(segments)
-}
-
-/// A segment's file, and whether a read of it may wait.
-type ReadAt<'a> = (Source, &'a File);
-
-/// Returns the digest that the writer of the chunk computed, and the blocks that contain the range.
-fn read_blocks(
-    id: ChunkId,
-    segment: &Segment,
-    read: ReadAt<'_>,
-    place: RecordLocation,
-    offset: u32,
-    length: u32,
-) -> Result<(Sha256, ChunkRange), ContentError> {
-    if offset >= place.length {
-        return Err(ContentError::OutOfRange {
-            id,
-            offset,
-            held: place.length,
-        });
-    }
-    let first_block = offset / BLOCK_BYTES;
-    let end = offset.saturating_add(length).min(place.length);
-    let end_block = end.div_ceil(BLOCK_BYTES);
-    let begin = first_block * BLOCK_BYTES;
-    let end = (end_block * BLOCK_BYTES).clamp(begin, place.length);
-    let at = place.layout().payload_at() + u64::from(begin);
-    // The payload comes first, because it is the more likely to miss the page cache.
-    let payload = read_exact(id, segment, read, at, (end - begin) as usize)?;
-    let (header, mut block_crcs) = read_header(id, segment, read, place)?;
-    block_crcs.truncate(end_block as usize);
-    block_crcs.drain(..first_block.min(end_block) as usize);
-    let range =
-        ChunkRange::checked(begin, payload.into(), block_crcs).map_err(|_| ContentError::Corrupt {
-            id,
-            what: "a block does not match its checksum",
-        })?;
-    Ok((header.sha256, range))
-}
-
-/// Returns the header of the record at `place`, and the CRCs of all its blocks. Its mark is ignored: a power
-/// failure during a discard may keep the dead mark, but not the change of the footer, and the chunk
-/// reappears.
-fn read_header(
-    id: ChunkId,
-    segment: &Segment,
-    read: ReadAt<'_>,
-    place: RecordLocation,
-) -> Result<(RecordHeader, Vec<u32>), ContentError> {
-    let layout = place.layout();
-    let head = read_exact(id, segment, read, layout.position, layout.head_bytes())?;
-    RecordHeader::decode(&head, segment.salt, layout.position)
-        .filter(|(header, _)| header.id == id && header.layout == layout)
-        .ok_or(ContentError::Corrupt {
-            id,
-            what: "its header does not match its checksum",
-        })
-}
-
-fn read_exact(
-    id: ChunkId,
-    segment: &Segment,
-    (source, file): ReadAt<'_>,
-    at: u64,
-    length: usize,
-) -> Result<Vec<u8>, ContentError> {
-    read_from(source, file, at, length).map_err(|source| match source.kind() {
-        io::ErrorKind::UnexpectedEof => ContentError::Corrupt {
-            id,
-            what: "its segment is truncated",
-        },
-        _ => ContentError::io("read", &segment.path, source),
-    })
 }

@@ -24,7 +24,7 @@ use quorumfs_blocks::disk::{Disk, DiskSpace};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::measure::Distribution;
 
-use self::stream::Stream;
+use self::stream::{RecentDigests, Stream};
 use super::error::{ContentError, Stopped, cannot};
 use super::fault::Fault;
 use super::index::Index;
@@ -192,6 +192,7 @@ pub struct SegmentWriter {
     tail: Mutex<Tail>,
     /// Locked before `tail`.
     stream: Mutex<Stream>,
+    recent_digests: Mutex<RecentDigests>,
     changes: AtomicU64,
     flushed_changes: AtomicU64,
     pub statistics: Statistics,
@@ -222,6 +223,7 @@ impl SegmentWriter {
                 ..Tail::default()
             }),
             stream: Mutex::default(),
+            recent_digests: Mutex::default(),
             changes: AtomicU64::new(0),
             flushed_changes: AtomicU64::new(0),
             statistics: Statistics::default(),

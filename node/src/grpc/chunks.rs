@@ -5,8 +5,8 @@
 //! put, because a store keeps the first bytes that arrive under an ID. Reading any other chunk needs a
 //! ticket.
 //!
-//! A put also needs a token that may write and a correct SHA-256, and cannot change a chunk that a file
-//! references.
+//! A put also needs a token that may write, and cannot change a chunk that a file references. The node
+//! computes its SHA-256, so the client may leave that out and take it from the response.
 //!
 //! A read may ask for many ranges. The size of its response is bounded, and it covers at least the first
 //! range. A chunk that this node lacks is then reported as missing and not fetched, because the client
@@ -107,14 +107,15 @@ fn count(
 
 async fn store(caller: &Caller, mut request: PutChunkRequest) -> Result<PutChunkResponse, Rejection> {
     let parts = caller.node.ready().map_err(unavailable)?;
+    let mut response = put_status(ChunkStatus::Ok, String::new());
     if let Some(confinement) = &caller.confinement {
         admit_put(parts, confinement, &mut request).await?;
+        response.sha256 = request.sha256.clone();
     }
     let place = (request.inode != 0).then_some(FilePlace {
         inode: InodeNumber(request.inode),
         offset: request.file_offset,
     });
-    let mut response = put_status(ChunkStatus::Ok, String::new());
     let result = if let (Some(report), Some(id)) = (&request.report, request.chunk) {
         let length = report.length.min(CHUNK_BYTES_MAX);
         match parts
@@ -242,15 +243,19 @@ async fn admit_put(
         .into();
     require_own(parts, confinement, &view, chunk).await?;
     if request.report.is_none() {
+        let payload = request.payload.clone();
+        let digest = quorumfs_runtime::blocking(move || Sha256::of(&payload)).await;
+        let digest = digest.map_err(unavailable)?;
+        if request.sha256.is_empty() {
+            request.sha256 = digest.0.to_vec().into();
+        }
         // Files elsewhere may share a committed chunk by now, and a node that lacks it would accept other
         // bytes.
         let record = view.chunk(chunk).map_err(unavailable)?;
         if record.is_some_and(|record| request.sha256[..] != record.sha256.0) {
             return Err(denied("the chunk already exists with other data"));
         }
-        let payload = request.payload.clone();
-        let digest = quorumfs_runtime::blocking(move || Sha256::of(&payload)).await;
-        if request.sha256[..] != digest.map_err(unavailable)?.0 {
+        if request.sha256[..] != digest.0 {
             // The status of a wrong CRC, because the data may have been damaged on its way.
             return Err((
                 ChunkStatus::Corrupt,

@@ -85,6 +85,7 @@ impl ClientState {
             uses_groups: table.is_some(),
             allows_stand_ins: allows_stand_ins && (is_spread || leader_holds_nothing),
             allows_own_stand_in: allows_stand_ins,
+            returns_digests: parts.context.feature_level() >= quorumfs_proto::level::DIGESTS,
         };
         if self.view.as_ref() != Some(&view) && notices.try_send(Notice::Cluster(view.clone())).is_ok() {
             self.view = Some(view);

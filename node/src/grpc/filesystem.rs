@@ -13,28 +13,23 @@ use bytes::Bytes;
 use futures::stream::{self, PollNext};
 use futures::{StreamExt as _, TryStreamExt as _};
 use quorumfs_proto::codec;
-use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 use quorumfs_runtime::Step;
 use quorumfs_wire as wire;
 use quorumfs_wire::calls::{ReplyStream, answer_calls, wants_notices};
 use quorumfs_wire::file_system_server::FileSystem;
-use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Streaming};
 
+use super::Rpc;
 use super::access::{Caller, Confinement, admit, while_valid};
 use super::calls;
+use super::chunk_streams::ChunkStreams;
 use super::cluster_view;
 use super::connections::{connection_of, reports_for};
-use super::transfer_budget::{PutBudget, StreamBudget, TRANSFER_BYTES_MAX};
-use super::{Rpc, chunks};
 use quorumfs_node_core::filesystem_id::filesystem_id;
 use quorumfs_node_core::node::{Components, Node, NodeHandle};
 use quorumfs_node_leader::call_stream::{CALLS_PER_STREAM_MAX, CallStream, Notice, Occasion};
 
-/// Maximum number of concurrent chunks of one stream, within the budget of all streams
-/// ([`TRANSFER_BYTES_MAX`]).
-const CHUNKS_PER_STREAM_MAX: usize = 48;
 /// Interval at which open streams notice that a token has expired, or that the free space has changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time within which they notice an applied entry. A new member takes longer than this to become a voter.
@@ -43,7 +38,7 @@ const CHECK_DELAY: Duration = Duration::from_millis(500);
 /// The service for mounts.
 pub struct FileSystemService {
     node: NodeHandle,
-    transfers: Arc<Semaphore>,
+    streams: ChunkStreams,
     allows_stand_ins: bool,
 }
 
@@ -64,23 +59,11 @@ impl FileSystemService {
                 Ok(Step::Idle)
             });
         FileSystemService {
+            streams: ChunkStreams::new(&node),
             node: Arc::new(node),
-            transfers: Arc::new(Semaphore::new(TRANSFER_BYTES_MAX)),
             allows_stand_ins,
         }
     }
-}
-
-/// Returns the bytes that a put holds in memory.
-fn put_bytes(request: &wire::PutChunkRequest) -> u32 {
-    request.payload.len().min(CHUNK_BYTES_MAX as usize) as u32
-}
-
-/// Returns the size of the response to a read. The rounding to whole blocks matters only if there are many
-/// ranges.
-fn get_bytes(request: &wire::GetChunkRequest) -> u32 {
-    let rounding = 2 * BLOCK_BYTES * request.parts.len().min(wire::GetChunkRequest::PARTS_MAX) as u32;
-    request.bytes().min(CHUNK_BYTES_MAX.into()) as u32 + rounding
 }
 
 #[tonic::async_trait]
@@ -145,18 +128,8 @@ impl FileSystem for FileSystemService {
             .map(|peers| (peers.push_progress(), peers.inbound.clone()))
             .unwrap_or_default();
         let reports = reports_for(&request, pushes);
-        let client = caller.clone();
-        let responses = answer_calls(
-            wire::chunk_stream::receive(request, inbound),
-            CHUNKS_PER_STREAM_MAX,
-            PutBudget {
-                bytes: StreamBudget::new(&self.transfers, put_bytes),
-                node: self.node.clone(),
-            },
-            reports,
-            move |request| chunks::put(client.clone(), request),
-        );
-        Ok(Response::new(while_valid(caller, responses)))
+        let requests = wire::chunk_stream::receive(request, inbound);
+        Ok(Response::new(self.streams.puts(caller, requests, reports)))
     }
 
     async fn get_chunks(
@@ -164,15 +137,9 @@ impl FileSystem for FileSystemService {
         request: Request<Streaming<wire::GetChunkRequest>>,
     ) -> Rpc<Self::GetChunksStream> {
         let caller = admit(self.node.clone(), &request).await?;
-        let client = caller.clone();
-        let responses = answer_calls(
-            request.into_inner(),
-            CHUNKS_PER_STREAM_MAX,
-            StreamBudget::new(&self.transfers, get_bytes),
-            None,
-            move |request| chunks::get(client.clone(), request),
-        );
-        Ok(wire::chunk_stream::response(while_valid(caller, responses)))
+        Ok(wire::chunk_stream::response(
+            self.streams.gets(caller, request.into_inner()),
+        ))
     }
 
     async fn discover(&self, request: Request<wire::DiscoverRequest>) -> Rpc<wire::DiscoverResponse> {

@@ -4,6 +4,7 @@
 mod access;
 mod administration;
 mod calls;
+pub mod chunk_streams;
 mod chunks;
 mod cluster_view;
 pub mod connections;

@@ -432,13 +432,8 @@ impl Peer for PeerService {
                 }
             }
         };
-        Ok(Response::new(Box::pin(answer_calls(
-            request.into_inner(),
-            CHUNKS_PER_STREAM_MAX,
-            (),
-            None,
-            answer,
-        ))))
+        let responses = answer_calls(request.into_inner(), CHUNKS_PER_STREAM_MAX, (), None, answer);
+        Ok(wire::chunk_stream::response(Box::pin(responses)))
     }
 
     async fn held_chunks(&self, request: Request<wire::HeldChunksRequest>) -> Rpc<wire::HeldChunksResponse> {

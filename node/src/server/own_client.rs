@@ -14,8 +14,11 @@ use tracing::info;
 use quorumfs_node_cluster::config::Config;
 use quorumfs_node_cluster::membership::credential;
 use quorumfs_node_cluster::replication::Context;
+use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::{ClientHandle, filesystem_options};
 use quorumfs_runtime::{Step, StepResult};
+
+use crate::grpc::chunk_streams::ChunkStreams;
 
 /// Pause after a failed attempt to open the session.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -23,16 +26,27 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// Opens the session in the background.
-pub fn start_client(context: &Arc<Context>, config: &Config, client: watch::Sender<ClientHandle>) {
+pub fn start_client(
+    node: &Arc<Node>,
+    context: &Arc<Context>,
+    config: &Config,
+    client: watch::Sender<ClientHandle>,
+) {
+    let own = Arc::new(ChunkStreams::new(node));
     context
         .tasks
-        .worker("own-session", &(context.clone(), config.clone(), client))
+        .worker("own-session", &(own, context.clone(), config.clone(), client))
         .start(open_client);
 }
 
 /// Opens the session through which the HTTP API reads and writes files, retrying until there is a leader.
 async fn open_client(
-    (context, config, client): (Arc<Context>, Config, watch::Sender<ClientHandle>),
+    (own, context, config, client): (
+        Arc<ChunkStreams>,
+        Arc<Context>,
+        Config,
+        watch::Sender<ClientHandle>,
+    ),
 ) -> StepResult {
     let mut addresses = config.members;
     addresses.retain(|member| *member != config.grpc);
@@ -42,7 +56,7 @@ async fn open_client(
         addresses,
         // After a recovery, the other addresses may still serve the former cluster.
         cluster: Some(context.consensus.cluster()),
-        own_node: Some(context.consensus.id()),
+        own_node: Some(own),
         description: format!("{REST_DESCRIPTION} {} at {}", config.slot, config.http),
         call_timeout: Some(timeout),
         connect_timeout: timeout,

@@ -3,6 +3,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use quorumfs_proto::crc::crc32c;
 
 /// Removes what terminals and mail programs add to a long word: white space, and the marks of quoted lines.
 pub fn unwrapped(text: &str) -> String {
@@ -11,7 +12,7 @@ pub fn unwrapped(text: &str) -> String {
 
 /// Returns the word for `bytes`.
 pub fn encode(prefix: &str, bytes: &[u8]) -> String {
-    let checked = [bytes, &crc32c::crc32c(bytes).to_le_bytes()].concat();
+    let checked = [bytes, &crc32c(bytes).to_le_bytes()].concat();
     format!("{prefix}{}", URL_SAFE_NO_PAD.encode(checked))
 }
 
@@ -19,5 +20,5 @@ pub fn encode(prefix: &str, bytes: &[u8]) -> String {
 pub fn decode(encoded: &str) -> Option<Vec<u8>> {
     let checked = URL_SAFE_NO_PAD.decode(encoded).ok()?;
     let (bytes, checksum) = checked.split_last_chunk()?;
-    (crc32c::crc32c(bytes) == u32::from_le_bytes(*checksum)).then(|| bytes.to_vec())
+    (crc32c(bytes) == u32::from_le_bytes(*checksum)).then(|| bytes.to_vec())
 }

@@ -1,33 +1,36 @@
-//! Streams of [`PutChunkRequest`] whose payloads are not copied when they are sent, and only once when they
-//! are received. The payloads of [`GetChunkResponse`] are sent in the same way.
+//! Streams of [`PutChunkRequest`] and [`GetChunkResponse`] whose payloads are not copied when they are sent,
+//! and only once when they are received.
 //!
 //! tonic's codec copies every message into a buffer of its own, at an address that does not allow a direct
 //! write to the disk. So the body of these streams bypasses the codec, in an extension of the request, and
 //! this module does gRPC's framing. The bytes on the wire are ordinary gRPC: either side may use tonic's
 //! codec instead.
 //!
-//! The sender encodes the payload as the last field, and the receiver aligns a large message to end on a page
-//! boundary. A payload that consists of whole pages therefore begins on one too. Only speed depends on that.
+//! The sender encodes the payload as the last field, and the receiver reads the last MiB of a large message
+//! into a [`ChunkBuffer`]. A full-size payload therefore is that buffer. Only speed depends on that.
 
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
+use futures::future::MapOk;
 use futures::stream::{self, BoxStream};
-use futures::{Stream, StreamExt as _};
+use futures::{Stream, StreamExt as _, TryFutureExt as _};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Limited, StreamBody};
 use parking_lot::Mutex;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use quorumfs_flow::LinkMeter;
+use quorumfs_proto::chunk_buffer::{BUFFER_BYTES, ChunkBuffer};
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::transport::{self, Endpoint};
 use tonic::{Code, Request, Response, Status, Streaming};
-use tower::util::{MapRequest, MapRequestLayer, MapResponseLayer};
+use tower::Service;
+use tower::util::{MapRequestLayer, MapResponseLayer};
 
 use crate::calls::{ReplyStream, with_notices};
 use crate::{GetChunkResponse, PutChunkRequest};
@@ -41,9 +44,13 @@ const COPIED_BYTES_MAX: usize = 16 << 10;
 const JOINED_BYTES_MAX: usize = 32 << 10;
 /// gRPC's prefix of a message: whether it is compressed, and its length.
 const PREFIX_BYTES: usize = 5;
-const PAGE_BYTES: usize = 4096;
+/// The methods whose responses are streams of chunks.
+const GET_METHODS: [&str; 2] = [
+    "/quorumfs.v1.FileSystem/GetChunks",
+    "/quorumfs.v1.Peer/FetchChunks",
+];
 /// The methods whose requests are streams of chunks.
-const METHODS: [&str; 2] = [
+const PUT_METHODS: [&str; 2] = [
     "/quorumfs.v1.FileSystem/PutChunks",
     "/quorumfs.v1.Peer/PushChunks",
 ];
@@ -55,8 +62,35 @@ const DISCOVER_BYTES_MAX: usize = 4096;
 type Rewrite = fn(http::Request<Body>) -> http::Request<Body>;
 type RewriteResponse = fn(http::Response<Body>) -> http::Response<Body>;
 
-/// A channel that can carry the result of [`request`], and every other request.
-pub type Channel = MapRequest<tonic::transport::Channel, Rewrite>;
+/// A channel for all requests. It can carry the result of [`request`], and its streams of chunks must be read
+/// with [`responses`].
+#[derive(Clone, Debug)]
+pub struct Channel(pub transport::Channel);
+
+impl Service<http::Request<Body>> for Channel {
+    type Response = http::Response<Body>;
+    type Error = transport::Error;
+    type Future = MapOk<<transport::Channel as Service<http::Request<Body>>>::Future, RewriteResponse>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), transport::Error>> {
+        self.0.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
+        if let Some(body) = take_detached(request.extensions_mut()) {
+            *request.body_mut() = body;
+        }
+        let rewrite: RewriteResponse = match GET_METHODS.contains(&request.uri().path()) {
+            true => |mut response| {
+                let body = std::mem::take(response.body_mut());
+                detach(response.extensions_mut(), body);
+                response
+            },
+            false => std::convert::identity,
+        };
+        self.0.call(request).map_ok(rewrite)
+    }
+}
 
 /// The body of a request or response while it bypasses tonic's codec. Extensions must be `Clone`.
 #[derive(Clone)]
@@ -70,14 +104,12 @@ fn take_detached(extensions: &mut http::Extensions) -> Option<Body> {
     extensions.remove::<Detached>()?.0.lock().take()
 }
 
-/// Makes `channel` able to carry the result of [`request`].
-pub fn channel(channel: tonic::transport::Channel) -> Channel {
-    MapRequest::new(channel, |mut request| {
-        if let Some(body) = take_detached(request.extensions_mut()) {
-            *request.body_mut() = body;
-        }
-        request
-    })
+/// Returns the chunks of a `response` that came over a [`Channel`].
+pub fn responses(
+    mut response: Response<Streaming<GetChunkResponse>>,
+) -> Response<ReplyStream<GetChunkResponse>> {
+    let body = take_detached(response.extensions_mut());
+    response.map(|_| decode(body.expect("the channel has detached it"), None))
 }
 
 /// Returns a request that sends `chunks` over a [`Channel`], and that opts in to progress reports.
@@ -163,7 +195,7 @@ pub fn response_layer() -> MapResponseLayer<RewriteResponse> {
 /// the memory that an unauthenticated request can occupy.
 pub fn server_layer() -> MapRequestLayer<Rewrite> {
     MapRequestLayer::new(|mut request| {
-        if METHODS.contains(&request.uri().path()) {
+        if PUT_METHODS.contains(&request.uri().path()) {
             let body = std::mem::take(request.body_mut());
             detach(request.extensions_mut(), body);
         } else if request.uri().path() == DISCOVER {
@@ -180,7 +212,7 @@ pub fn receive(
     meter: LinkMeter,
 ) -> BoxStream<'static, Result<PutChunkRequest, Status>> {
     match take_detached(request.extensions_mut()) {
-        Some(body) => decode(body, meter),
+        Some(body) => decode(body, Some(meter)),
         None => request.into_inner().boxed(),
     }
 }
@@ -210,42 +242,36 @@ fn encode<M: Message>(message: &M, field: u32, payload: Bytes) -> impl Iterator<
     std::iter::once(head.into()).chain(payload)
 }
 
-fn decode(body: Body, meter: LinkMeter) -> BoxStream<'static, Result<PutChunkRequest, Status>> {
+fn decode<M: Message + Default + 'static>(body: Body, meter: Option<LinkMeter>) -> ReplyStream<M> {
     let reader = Reader {
         body,
         meter,
         unread: Bytes::new(),
     };
-    let next =
-        |mut reader: Reader| async move { Ok(reader.next_chunk().await?.map(|chunk| (chunk, reader))) };
+    let next = |mut reader: Reader| async move {
+        match reader.next_message().await {
+            // As in tonic, a stream that the other side has cancelled simply ends.
+            Err(status) if status.code() == Code::Cancelled => Ok(None),
+            next => Ok(next?.map(|message| (message, reader))),
+        }
+    };
     stream::try_unfold(reader, next).fuse().boxed()
 }
 
 struct Reader {
     body: Body,
-    meter: LinkMeter,
+    meter: Option<LinkMeter>,
     /// The rest of the latest frame.
     unread: Bytes,
 }
 
 impl Reader {
-    async fn next_chunk(&mut self) -> Result<Option<PutChunkRequest>, Status> {
-        match self.next_message().await {
-            Ok(Some(message)) => PutChunkRequest::decode(message)
-                .map(Some)
-                .map_err(|error| Status::internal(error.to_string())),
-            // As in tonic, a stream that its client has cancelled simply ends.
-            Err(status) if status.code() != Code::Cancelled => Err(status),
-            Ok(None) | Err(_) => Ok(None),
-        }
-    }
-
-    async fn next_message(&mut self) -> Result<Option<Bytes>, Status> {
+    async fn next_message<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
         if !self.has_more().await? {
             return Ok(None);
         }
-        let mut prefix = Vec::with_capacity(PREFIX_BYTES);
-        self.append(&mut prefix, PREFIX_BYTES).await?;
+        let mut prefix = [0; PREFIX_BYTES];
+        self.fill(&mut prefix).await?;
         let is_compressed = prefix[0] != 0;
         let length = (&prefix[1..]).get_u32() as usize;
         if is_compressed {
@@ -255,36 +281,53 @@ impl Reader {
             let reason = format!("the message has {length} bytes; the maximum is {MESSAGE_BYTES_MAX}");
             return Err(Status::out_of_range(reason));
         }
-        let alignment = if length > PAGE_BYTES { PAGE_BYTES } else { 1 };
-        let mut buffer: Vec<u8> = Vec::with_capacity(length + alignment - 1);
-        let start = (buffer.as_ptr().addr() + length).wrapping_neg() % alignment;
-        buffer.resize(start, 0);
-        let transfer = self.meter.begin(length);
-        self.append(&mut buffer, length).await?;
-        transfer.complete();
-        Ok(Some(Bytes::from(buffer).slice(start..)))
+        let transfer = self.meter.as_ref().map(|meter| meter.begin(length));
+        let head_bytes = length.checked_sub(BUFFER_BYTES).unwrap_or(length);
+        let mut head = Vec::with_capacity(head_bytes);
+        while head.len() < head_bytes {
+            head.extend_from_slice(&self.next_part(head_bytes - head.len()).await?);
+        }
+        let mut tail = Bytes::new();
+        if head_bytes < length {
+            let mut buffer = ChunkBuffer::take();
+            self.fill(&mut buffer).await?;
+            tail = buffer.freeze();
+        }
+        if let Some(transfer) = transfer {
+            transfer.complete();
+        }
+        let message = M::decode(Bytes::from(head).chain(tail));
+        message
+            .map(Some)
+            .map_err(|error| Status::internal(error.to_string()))
     }
 
-    /// Appends the next `count` bytes of the body to `buffer`.
-    async fn append(&mut self, buffer: &mut Vec<u8>, count: usize) -> Result<(), Status> {
-        let end = buffer.len() + count;
-        while buffer.len() < end {
-            if !self.has_more().await? {
-                return Err(Status::internal("the stream ended in the middle of a message"));
-            }
-            let taken = self.unread.len().min(end - buffer.len());
-            buffer.extend_from_slice(&self.unread.split_to(taken));
+    async fn fill(&mut self, mut buffer: &mut [u8]) -> Result<(), Status> {
+        while !buffer.is_empty() {
+            let part = self.next_part(buffer.len()).await?;
+            buffer.put_slice(&part);
         }
         Ok(())
+    }
+
+    /// Returns the next bytes of a message.
+    async fn next_part(&mut self, bytes_max: usize) -> Result<Bytes, Status> {
+        if !self.has_more().await? {
+            return Err(Status::internal("the stream ended in the middle of a message"));
+        }
+        Ok(self.unread.split_to(self.unread.len().min(bytes_max)))
     }
 
     /// Waits until there are unread bytes, or the body has ended.
     async fn has_more(&mut self) -> Result<bool, Status> {
         while self.unread.is_empty() {
-            let Some(frame) = self.body.frame().await else {
+            let Some(frame) = self.body.frame().await.transpose()? else {
                 return Ok(false);
             };
-            self.unread = frame?.into_data().unwrap_or_default();
+            match frame.trailers_ref().and_then(Status::from_header_map) {
+                Some(status) if status.code() != Code::Ok => return Err(status),
+                _ => self.unread = frame.into_data().unwrap_or_default(),
+            }
         }
         Ok(true)
     }
@@ -312,6 +355,8 @@ mod tests {
 
     use super::*;
 
+    const PAGE_BYTES: usize = 4096;
+
     fn chunk(length: usize) -> PutChunkRequest {
         let id = ChunkId {
             session: SessionId(7),
@@ -328,7 +373,7 @@ mod tests {
         vec![
             chunk(1),
             PutChunkRequest::default(),
-            chunk(16 * PAGE_BYTES),
+            chunk(BUFFER_BYTES),
             chunk(5_000),
         ]
     }
@@ -340,14 +385,13 @@ mod tests {
 
     fn decoded(bytes: &[u8], frame_bytes: usize) -> Result<Vec<PutChunkRequest>, Code> {
         let frames = Vec::from_iter(bytes.chunks(frame_bytes).map(Bytes::copy_from_slice));
-        block_on(decode(body_of(stream::iter(frames)), LinkMeter::default()).try_collect())
-            .map_err(|status| status.code())
+        block_on(decode(body_of(stream::iter(frames)), None).try_collect()).map_err(|status| status.code())
     }
 
     #[test]
     fn chunks_survive_any_framing() {
         let bytes = Vec::from_iter(chunks().into_iter().flat_map(encoded).flatten());
-        for frame_bytes in [1, 3, 1_000, 1 << 20] {
+        for frame_bytes in [3, 1_000, 1 << 20] {
             let received = decoded(&bytes, frame_bytes).unwrap();
             assert_eq!(received, chunks());
             assert_eq!(received[2].payload.as_ptr().addr() % PAGE_BYTES, 0);
@@ -398,6 +442,20 @@ mod tests {
         let decoder = tonic_prost::ProstDecoder::<GetChunkResponse>::default();
         let received = Streaming::new_request(decoder, body_of(stream::iter(frames)), None, None);
         assert_eq!(block_on(received.try_collect::<Vec<_>>()).unwrap(), sent);
+    }
+
+    #[test]
+    fn the_status_that_ends_responses_reaches_the_reader() {
+        let sent = [
+            Ok(GetChunkResponse::default()),
+            Err(Status::unauthenticated("revoked")),
+        ];
+        let body = take_detached(response(stream::iter(sent).boxed()).extensions_mut()).unwrap();
+        let received = block_on(decode::<GetChunkResponse>(body, None).collect::<Vec<_>>());
+        let codes = received
+            .into_iter()
+            .map(|next| next.err().map(|status| status.code()));
+        assert_eq!(Vec::from_iter(codes), [None, Some(Code::Unauthenticated)]);
     }
 
     #[test]

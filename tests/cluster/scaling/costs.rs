@@ -214,3 +214,29 @@ fn disk_cache_outlasts_mount() {
         "the second mount has them on its disk: {sent:?}"
     );
 }
+
+#[test]
+fn a_download_is_read_from_the_node_that_serves_it() {
+    const FILE_BYTES: u64 = 48 << 20;
+    let sandbox = Sandbox::light("own-replica");
+    let cluster = Cluster::start(&sandbox);
+    let data = quorumfs_tests::Random::seeded(1).bytes(FILE_BYTES as usize);
+    let (leader, followers) = cluster.roles();
+    cluster
+        .http(leader)
+        .post("/upload/a", data.clone())
+        .expect(&[201]);
+    cluster.wait_at_rest();
+    let read_by = |slot: usize| -> u64 {
+        let io = fs::read_to_string(format!("/proc/{}/io", cluster.process_id(slot))).expect("read");
+        io.split_whitespace()
+            .nth(1)
+            .expect("rchar")
+            .parse()
+            .expect("a number")
+    };
+    let read_by_others = || read_by(leader) + read_by(followers[1]);
+    let before = read_by_others();
+    assert!(cluster.http(followers[0]).get("/download/a").body == data);
+    assert!(read_by_others() - before < FILE_BYTES / 8);
+}

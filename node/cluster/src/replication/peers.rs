@@ -391,7 +391,11 @@ impl PeerChunks {
                 arrivals,
                 move |requests| {
                     let mut peer = bulk.clone();
-                    async move { peer.fetch_chunks(requests).await }
+                    async move {
+                        peer.fetch_chunks(requests)
+                            .await
+                            .map(quorumfs_wire::chunk_stream::responses)
+                    }
                 },
             ),
             fetch_admission: Arc::new(Semaphore::new(FETCH_BYTES_MAX / PERMIT_BYTES)),

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use openraft::raft::AppendEntriesRequest;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
+use quorumfs_proto::crc::{crc32c, crc32c_append};
 
 use super::{append, entry, log_id, vote};
 use crate::fatal::FatalSignal;
@@ -229,10 +230,10 @@ async fn newer_log_is_refused_unchanged() {
         let mut later = whole.clone();
         later[at] = value;
         if at > record {
-            let crc = crc32c::crc32c(&1u64.to_le_bytes());
-            let crc = crc32c::crc32c_append(crc, &(record as u64).to_le_bytes());
-            let crc = crc32c::crc32c_append(crc, &later[record..record + 4]);
-            let crc = crc32c::crc32c_append(crc, &later[record + 8..ends[2] as usize]);
+            let crc = crc32c(&1u64.to_le_bytes());
+            let crc = crc32c_append(crc, &(record as u64).to_le_bytes());
+            let crc = crc32c_append(crc, &later[record..record + 4]);
+            let crc = crc32c_append(crc, &later[record + 8..ends[2] as usize]);
             later[record + 4..record + 8].copy_from_slice(&crc.to_le_bytes());
         }
         std::fs::write(&path, &later).unwrap();

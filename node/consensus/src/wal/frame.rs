@@ -16,6 +16,8 @@
 
 use std::ops::Range;
 
+use quorumfs_proto::crc::{crc32c, crc32c_append};
+
 /// The first bytes of each batch; the last byte is the format version. Every future format must keep this
 /// prefix, because older versions rely on it to recognize a file that they must not modify.
 pub const MAGIC: [u8; 8] = *b"QFSWALB\x01";
@@ -101,17 +103,17 @@ impl BatchWriter {
         self.bytes[8..16].copy_from_slice(&self.file_sequence.to_le_bytes());
         self.bytes[16..24].copy_from_slice(&self.offset.to_le_bytes());
         self.bytes[24..28].copy_from_slice(&body.to_le_bytes());
-        let crc = crc32c::crc32c(&self.bytes[..28]);
+        let crc = crc32c(&self.bytes[..28]);
         self.bytes[28..32].copy_from_slice(&crc.to_le_bytes());
         self.bytes
     }
 }
 
 fn record_crc(file_sequence: u64, at: u64, length: u32, kind_and_payload: &[u8]) -> u32 {
-    let crc = crc32c::crc32c(&file_sequence.to_le_bytes());
-    let crc = crc32c::crc32c_append(crc, &at.to_le_bytes());
-    let crc = crc32c::crc32c_append(crc, &length.to_le_bytes());
-    crc32c::crc32c_append(crc, kind_and_payload)
+    let crc = crc32c(&file_sequence.to_le_bytes());
+    let crc = crc32c_append(crc, &at.to_le_bytes());
+    let crc = crc32c_append(crc, &length.to_le_bytes());
+    crc32c_append(crc, kind_and_payload)
 }
 
 fn word(bytes: &[u8], at: usize) -> Option<u32> {
@@ -144,7 +146,7 @@ fn batch_body_at(bytes: &[u8], file_sequence: u64, at: usize) -> Option<u32> {
     let whole = header[..8] == MAGIC
         && long(header, 8)? == file_sequence
         && long(header, 16)? == at as u64
-        && word(header, 28)? == crc32c::crc32c(&header[..28]);
+        && word(header, 28)? == crc32c(&header[..28]);
     if whole { word(header, 24) } else { None }
 }
 

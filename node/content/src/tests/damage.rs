@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 use super::super::record::{Layout, SEGMENT_HEADER_BYTES};
 use super::super::{ContentError, Quarantined};
 use super::*;
+use quorumfs_proto::crc::crc32c;
 
 /// How the rest of a record was lost.
 #[derive(Clone, Copy, Debug)]
@@ -402,7 +403,7 @@ fn a_segment_of_a_later_version_is_refused() {
     let segment = &segment_files(folder.path())[0];
     let mut header = std::fs::read(segment).unwrap()[..64].to_vec();
     header[8] = 9;
-    let crc = crc32c::crc32c(&header[..24]);
+    let crc = crc32c(&header[..24]);
     header[24..28].copy_from_slice(&crc.to_le_bytes());
     writable(segment).write_all_at(&header, 0).unwrap();
     let refused = ContentStore::open(folder.path(), options());

@@ -2,6 +2,7 @@
 
 pub(crate) mod bad_sectors;
 mod damage;
+mod direct;
 mod disk_full;
 mod filesystems;
 mod memory;

@@ -9,15 +9,24 @@
 //! One write carries up to four chunks. The segment is not used if the filesystem lacks direct I/O, or has
 //! too little free space for four segments.
 
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
-use quorumfs_proto::Chunk;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
+use quorumfs_proto::{Chunk, Sha256};
 
 use super::{OpenSegment, Origin, SegmentWriter};
 use crate::direct::{DirectFile, RECORDS_TOGETHER_MAX};
 use crate::error::{ContentError, cannot};
 use crate::record::{PAGE_BYTES, encode_segment_header};
+
+/// The number of remembered digests: those of 4 GiB, far more than clients keep uncommitted.
+const RECENT_DIGESTS_MAX: usize = 4096;
+
+/// The digests in the headers of the latest direct writes, by segment and position, oldest first. The commit
+/// of a client with a mount token asks for them, and a direct write leaves nothing in the page cache. A
+/// record never changes its digest, so an entry cannot be outdated.
+pub(super) type RecentDigests = VecDeque<((u32, u64), Sha256)>;
 
 /// The lock around this value must be held to write to `Tail::stream` or to end it.
 #[derive(Debug, Default)]
@@ -51,6 +60,13 @@ impl SegmentWriter {
                 }
             }
         }
+    }
+
+    /// Returns the digest of the record at `position` of the segment `sequence`, if it is remembered.
+    pub fn recent_digest(&self, sequence: u32, position: u64) -> Option<Sha256> {
+        let recent = self.recent_digests.lock();
+        let found = recent.iter().rfind(|(place, _)| *place == (sequence, position));
+        found.map(|(_, sha256)| *sha256)
     }
 
     /// Marks the segment for full-size chunks for sealing, which frees its unused space. Returns whether
@@ -92,6 +108,11 @@ impl SegmentWriter {
             .as_mut()
             .expect("it ends under the lock of the stream");
         for (chunk, layout, _) in &records {
+            let mut recent = self.recent_digests.lock();
+            if recent.len() == RECENT_DIGESTS_MAX {
+                recent.pop_front();
+            }
+            recent.push_back(((open.segment.sequence, layout.position), chunk.sha256()));
             let entry = open.add(chunk, *layout);
             // Another thread may have appended the chunk meanwhile. The next startup then drops one of the
             // two records.

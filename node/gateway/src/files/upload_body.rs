@@ -12,6 +12,7 @@ use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt as _, stream};
 use http_body_util::LengthLimitError;
 use quorumfs_flow::BULK_BYTES_MIN;
+use quorumfs_proto::chunk_buffer::ChunkBuffer;
 use quorumfs_proto::limits::{CHUNK_BYTES_MAX, FILE_BYTES_MAX};
 use tokio::time::Instant;
 
@@ -98,6 +99,9 @@ impl UploadBody {
     }
 
     async fn next_bytes(&mut self, bytes_max: usize) -> Result<Bytes, ApiError> {
+        if bytes_max == CHUNK_BYTES {
+            return self.next_full_size().await;
+        }
         let mut bytes = BytesMut::new();
         while bytes.len() < bytes_max && self.has_more().await? {
             if bytes.is_empty() {
@@ -107,6 +111,23 @@ impl UploadBody {
             bytes.extend_from_slice(&self.buffered.split_to(length));
         }
         Ok(bytes.freeze())
+    }
+
+    /// Returns a full-size chunk in a buffer that the disk can take directly, or the rest of the body.
+    async fn next_full_size(&mut self) -> Result<Bytes, ApiError> {
+        let mut buffer = ChunkBuffer::take();
+        let mut filled = 0;
+        while filled < CHUNK_BYTES {
+            if !self.has_more().await? {
+                return Ok(Bytes::copy_from_slice(&buffer[..filled]));
+            }
+            let part = self
+                .buffered
+                .split_to(self.buffered.len().min(CHUNK_BYTES - filled));
+            buffer[filled..][..part.len()].copy_from_slice(&part);
+            filled += part.len();
+        }
+        Ok(buffer.freeze())
     }
 
     /// Returns how many bytes may still be returned, but at most `bytes_max`.

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use quorumfs_blocks::disk::reserve::FLUSH_MARGIN_BYTES;
 use quorumfs_blocks::disk::within_quota;
 use quorumfs_proto::codec::DecodeError;
+use quorumfs_proto::crc::crc32c;
 
 use super::database::Database;
 use super::files::{TemporaryFile, require_space, sync_directory_of, sync_file};
@@ -234,5 +235,5 @@ fn add_rows(transaction: &redb::WriteTransaction, rows: &[Row]) -> Result<(), St
 pub(super) fn has_valid_checksum(value: &[u8]) -> bool {
     value
         .split_last_chunk::<4>()
-        .is_some_and(|(body, crc)| crc32c::crc32c(body) == u32::from_le_bytes(*crc))
+        .is_some_and(|(body, crc)| crc32c(body) == u32::from_le_bytes(*crc))
 }

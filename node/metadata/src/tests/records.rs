@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorumfs_proto::codec::DecodeError;
 use quorumfs_proto::command::NewKind;
+use quorumfs_proto::crc::crc32c;
 use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::scope::{Owner, Scope};
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId, SnapshotKind};
@@ -56,7 +57,7 @@ fn sample(kind: FileKind, parent: u8) -> (Attributes, Vec<u8>) {
 #[track_caller]
 fn assert_layout<R: Record + Debug + PartialEq>(record: &R, level: u32, parts: &[&[u8]]) {
     let mut row = parts.concat();
-    row.extend(crc32c::crc32c(&row).to_le_bytes());
+    row.extend(crc32c(&row).to_le_bytes());
     assert_eq!(record.encode(level), row);
     assert_eq!(&decode::<R>(&row).unwrap(), record);
     row[1] ^= 1;

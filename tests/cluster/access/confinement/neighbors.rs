@@ -66,6 +66,33 @@ fn false_checksums_are_refused() {
     assert_invalid(&mut client, &call);
 }
 
+/// The nodes compute the digest of a chunk that comes without one, and remember those of full-size chunks.
+#[test]
+fn a_second_put_cannot_give_a_full_size_chunk_another_digest() {
+    let sandbox = Sandbox::light("second-digest");
+    let setting = Setting::start(&sandbox);
+    let (mut client, root) = confined_to(&setting, "a");
+    let file = [lookup(&mut client, root, "file").inode];
+    let id = chunk(client.id, 1, "any").id();
+    let [first, second] = [1, 2].map(|byte| Chunk::new(id, vec![byte; 1 << 20].into()).expect("a chunk"));
+    let put = |client: &Session, chunk: &Chunk| {
+        let mut request = PutChunkRequest::from(chunk);
+        request.sha256.clear();
+        client.connection.put(request)
+    };
+    for chunk in [&first, &second] {
+        assert_eq!(put(&client, chunk), Ok(ChunkStatus::Ok));
+    }
+    let (reply, _) = client.call(&client.mutation(&write(&second, &file)));
+    assert_eq!(
+        reply,
+        ClientResponse::Refused(Refusal::PutAgain { chunks: vec![id] })
+    );
+    client.mutate(&write(&first, &file)).expect("write");
+    setting.cluster.wait_at_rest();
+    assert_eq!(put(&client, &second), Ok(ChunkStatus::Denied));
+}
+
 #[test]
 fn others_deleted_files_are_freed() {
     let sandbox = Sandbox::light("late-replies");

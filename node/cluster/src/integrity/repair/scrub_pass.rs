@@ -26,6 +26,7 @@ use std::io;
 use std::path::Path;
 
 use bytes::Buf as _;
+use quorumfs_proto::crc::crc32c;
 use quorumfs_proto::{ChunkId, SessionId};
 use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
 
@@ -139,13 +140,13 @@ impl ScrubPass {
             self.aged_unix_ms,
         ];
         let mut bytes = numbers.map(u64::to_le_bytes).concat();
-        bytes.extend_from_slice(&u64::from(crc32c::crc32c(&bytes)).to_le_bytes());
+        bytes.extend_from_slice(&u64::from(crc32c(&bytes)).to_le_bytes());
         bytes
     }
 
     fn decode(bytes: &[u8]) -> Option<ScrubPass> {
         let (mut body, crc) = bytes.split_last_chunk()?;
-        if u64::from_le_bytes(*crc) != u64::from(crc32c::crc32c(body)) {
+        if u64::from_le_bytes(*crc) != u64::from(crc32c(body)) {
             return None;
         }
         let mut next = || body.try_get_u64_le().unwrap_or(0);
@@ -200,7 +201,7 @@ mod tests {
         let mut bytes = [MAGIC_1, 0, 0, 0, 0, 0, 0, 3, 900, 40, 5]
             .map(u64::to_le_bytes)
             .concat();
-        bytes.extend(u64::from(crc32c::crc32c(&bytes)).to_le_bytes());
+        bytes.extend(u64::from(crc32c(&bytes)).to_le_bytes());
         let pass = ScrubPass::decode(&bytes).unwrap();
         assert_eq!((pass.completed, pass.age_ms, pass.aged_unix_ms), (3, 40, 900));
     }
