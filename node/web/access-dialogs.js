@@ -1,11 +1,11 @@
 // @ts-check
-// The dialogs of the access page. Each calls `onDone` with a sentence about its result.
+// The sections and dialogs of the access page. Each dialog calls `onDone` with a sentence about its result.
 
 import { html, useState } from './preact.js';
 import { FormDialog } from './widgets.js';
 import { Secret } from './share.js';
 import { Checkbox, Field, put } from './snapshot-dialogs.js';
-import { ApiError, bytes, call, capitalized, decoded, encoded, get, permitted, post, time } from './node.js';
+import { ApiError, bytes, call, capitalized, decoded, encoded, explained, get, parseSize, permitted, post, time } from './node.js';
 
 /**
  * @typedef {import('./snapshot-dialogs.js').Callbacks} Callbacks
@@ -15,18 +15,16 @@ import { ApiError, bytes, call, capitalized, decoded, encoded, get, permitted, p
 
 const SCOPES = { read: 'Read files', write: 'Read and change files', admin: 'Administer' };
 
-const textIn = (/** @type {FormData} */ form, /** @type {string} */ name) => String(form.get(name) ?? '').trim();
-const numberIn = (/** @type {FormData} */ form, /** @type {string} */ name) => textIn(form, name) ? Number(form.get(name)) : null;
+export const textIn = (/** @type {FormData} */ form, /** @type {string} */ name) => String(form.get(name) ?? '').trim();
+export const numberIn = (/** @type {FormData} */ form, /** @type {string} */ name) => textIn(form, name) ? Number(form.get(name)) : null;
 
 const selectAll = (/** @type {{ target: HTMLInputElement }} */ event) => event.target.select();
 
-/** @param {string} text */
-function parseSize(text) {
-  if (!text) return null;
-  const [, count, prefix, binary] = /^(\d+(?:\.\d+)?) *(?:([KMGTP])(I)?B?|B)$/.exec(text.toUpperCase()) ?? [];
-  const size = Math.round(Number(count) * (binary ? 1024 : 1000) ** ' KMGTP'.indexOf(prefix ?? ' '));
-  if (!Number.isFinite(size)) throw new ApiError(400, { message: 'enter a size with its unit, such as 500 MB or 100 GiB' });
-  return size;
+/** @param {{ title: string, list: object[] | ApiError, empty: string, head: unknown, row: (item: object) => unknown, children: unknown }} props */
+export function Section({ title, list, empty, head, row, children }) {
+  return html`<section><h2>${title}</h2>${list instanceof ApiError ? html`<p class="bad">${explained(list)}</p>` : html`
+    <div class="row">${children}</div>
+    ${list.length ? html`<table><tr>${head}<th aria-label="Actions"></th></tr>${list.map(row)}</table>` : html`<p class="soft">${empty}</p>`}`}</section>`;
 }
 
 /** @param {{ quota?: Quota } & Callbacks} props */
@@ -54,7 +52,7 @@ export function SetQuota({ quota, onDone, onClose }) {
  * A form that creates a secret, and then shows it.
  * @param {{ title: string, label: string, create: (form: FormData) => Promise<Issued>, children: unknown } & Callbacks} props
  */
-function Issue({ title, label, create, children, onDone, onClose }) {
+export function Issue({ title, label, create, children, onDone, onClose }) {
   const [issued, setIssued] = useState(null);
   const action = async (/** @type {FormData} */ form) => {
     setIssued(await create(form));
@@ -63,9 +61,13 @@ function Issue({ title, label, create, children, onDone, onClose }) {
   };
   if (!issued) return html`<${FormDialog} title=${title} verb="Create" action=${action} onClose=${onClose}>${children}</${FormDialog}>`;
   return html`<${Secret} title=${title} label=${label} value=${issued.value} onClose=${onClose}>
-    <p>Copy it now, and keep it secret. It is not shown again.</p><p>${issued.advice}</p>
+    <p>Copy it now, and keep it secret. It is not shown again.</p><div>${issued.advice}</div>
     ${issued.warning && html`<p class="bad">${capitalized(issued.warning)}.</p>`}</${Secret}>`;
 }
+
+/** @param {{ initial: string, hasAdmin?: boolean }} props */
+const ScopeChoice = ({ initial, hasAdmin }) => Object.entries(SCOPES).filter(([scope]) => hasAdmin || scope !== 'admin').map(([scope, label]) => html`
+  <label class="choice" key=${scope}><input type="radio" name="scope" value=${scope} aria-label=${label} defaultChecked=${scope === initial} required /><span>${label}</span></label>`);
 
 /** @param {{ mount: boolean, scope: string }} props */
 const TokenFields = ({ mount, scope: initial }) => html`
@@ -74,8 +76,7 @@ const TokenFields = ({ mount, scope: initial }) => html`
   <${Field} label="Days of access" name="days" type="number" min="1" placeholder="Unlimited" />
   <${Field} label="Owner of new files" name="owner" placeholder="UID:GID (optional)" />
   ${!mount && html`<p class="soft">With an owner, the token has the permissions of that user. With neither owner nor directory, it reaches only the top-level directories that it creates.</p>`}
-  ${Object.entries(SCOPES).filter(([scope]) => !mount || scope !== 'admin').map(([scope, label]) => html`<label class="choice" key=${scope}>
-    <input type="radio" name="scope" value=${scope} aria-label=${label} defaultChecked=${scope === initial} required /><span>${label}</span></label>`)}`;
+  <${ScopeChoice} initial=${initial} hasAdmin=${!mount} />`;
 
 const tokenIn = (/** @type {FormData} */ form, /** @type {boolean} */ mount) => ({
   name: textIn(form, 'name'), scope: form.get('scope'), directory: form.get('directory'), days: numberIn(form, 'days'), mount, owner: textIn(form, 'owner') || null,
@@ -91,6 +92,20 @@ export function NewToken(callbacks) {
   };
   return html`<${Issue} title="New token" label="Token" create=${create} ...${callbacks}><${TokenFields} mount=${mount} scope="read" />
     <${Checkbox} label="For mounting, instead of HTTP and S3" checked=${mount} onChange=${() => setMount(!mount)} /></${Issue}>`;
+}
+
+/** @param {Callbacks} callbacks */
+export function NewOwnToken(callbacks) {
+  const create = async (/** @type {FormData} */ form) => {
+    const { token, s3 } = await post('/tokens', { ...tokenIn(form, false), s3: form.has('s3') });
+    const shown = (/** @type {string} */ label, /** @type {string} */ value) => html`<${Field} label=${label} readonly value=${value} onFocus=${selectAll} />`;
+    return { value: token, warning: null, advice: s3 && [shown('S3 endpoint', s3.endpoint ?? 'off on this node'), shown('Access key', s3.access_key_id), shown('Secret key', s3.secret_access_key)] };
+  };
+  return html`<${Issue} title="New token" label="Token" create=${create} ...${callbacks}>
+    <p>A token lets a program act as you, without your password.</p>
+    <${Field} label="Name" name="name" required autofocus /><${Field} label="Directory" name="directory" placeholder="All your folders" />
+    <${Field} label="Days of access" name="days" type="number" min="1" placeholder="Unlimited" />
+    <${ScopeChoice} initial="write" /><${Checkbox} label="With keys for S3" name="s3" /></${Issue}>`;
 }
 
 /**

@@ -1,18 +1,21 @@
 // @ts-check
-// The access page: directories with their quota and usage, machines, tokens and invitations. It requests only what the browser's token
-// permits.
+// The access page: directories with their quota and usage, users, machines, tokens and invitations. It requests only what the
+// browser's token permits.
 
 import { html, useEffect, useState } from './preact.js';
 import { Link } from './widgets.js';
-import { FenceMachine, InviteClient, InviteNode, NewToken, Revoke, SetQuota } from './access-dialogs.js';
+import { FenceMachine, InviteClient, InviteNode, NewOwnToken, NewToken, Revoke, Section, SetQuota } from './access-dialogs.js';
+import { ChoosePassword } from './login.js';
+import { Groups, Users } from './people.js';
 import { AdminButton, useReports } from './snapshots.js';
-import { ApiError, bytes, capitalized, counted, encoded, explained, get, number, permitted, time } from './node.js';
+import { ApiError, bytes, capitalized, counted, encoded, get, number, permitted, time } from './node.js';
 
 /**
  * @typedef {import('./access-dialogs.js').Quota} Quota
  * @typedef {import('./snapshots.js').Show} Show
  * @typedef {{ id: string, name: string, scope: string, directory: string, created: string, expires: string?, mount: boolean,
- *   owner: string?, limited: boolean, ready: boolean, missing: boolean, invited: boolean }} Token
+ *   owner: string?, limited: boolean, ready: boolean, missing: boolean, invited: boolean, user: string?, last_use: string?,
+ *   upload_bytes_left: number? }} Token
  * @typedef {{ id: string, name: string, kind: string, state: string, token: Token?, expires: string }} Invitation
  * @typedef {{ id: string?, names: string[], roles: string[], credentials: { kind: string, name: string }[], last_contact: string?,
  *   fenced: string? }} Machine
@@ -23,18 +26,15 @@ const managesTokens = () => permitted.mayAdminister && !permitted.home;
 /** Each list may be an error instead, so that the others still show. */
 async function fetchLists() {
   const list = (/** @type {string} */ url) => get(url).catch(error => error instanceof ApiError ? error : Promise.reject(error));
-  const urls = [`/quotas/${permitted.home.slice(0, -1)}`, ...managesTokens() ? ['/tokens', '/invitations', '/machines'] : []];
-  const [quotas, tokens, invitations, machines] = await Promise.all(urls.map(list));
-  return { quotas, tokens, invitations, machines };
+  const urls = [`/quotas/${permitted.home.slice(0, -1)}`, ...managesTokens() ? ['/tokens', '/invitations', '/machines', '/users', '/groups'] : permitted.user ? ['/tokens'] : []];
+  const [quotas, tokens, invitations, machines, users, groups] = await Promise.all(urls.map(list));
+  return { quotas, tokens, invitations, machines, users, groups };
 }
 
-const rights = (/** @type {Token} */ token) => `${token.scope} ${token.limited ? 'its own directories' : `/${token.directory}`}${token.owner ? ` as ${token.owner}` : ''}`;
-
-/** @param {{ title: string, list: object[] | ApiError, empty: string, head: unknown, row: (item: object) => unknown, children: unknown }} props */
-function Section({ title, list, empty, head, row, children }) {
-  return html`<section><h2>${title}</h2>${list instanceof ApiError ? html`<p class="bad">${explained(list)}</p>` : html`
-    <div class="row">${children}</div>
-    ${list.length ? html`<table><tr>${head}<th aria-label="Actions"></th></tr>${list.map(row)}</table>` : html`<p class="soft">${empty}</p>`}`}</section>`;
+/** @param {Token} token */
+function rights({ scope, limited, directory, user, owner, upload_bytes_left: left }) {
+  const reach = limited ? 'its own directories' : user && !directory ? 'all folders' : `/${directory}`;
+  return `${left === null ? scope : `uploads of ${bytes(left)} more into`} ${reach}${user ?? owner ? ` as ${user ?? owner}` : ''}`;
 }
 
 /** @param {{ label: string, used: number, limit: number?, format: (count: number) => string }} props */
@@ -79,12 +79,15 @@ function Tokens({ tokens, show }) {
       <td class="name">${token.name} ${stateOf(token) && html`<span class="tag">${stateOf(token)}</span>`}<br />
         <small>${token.mount ? 'Mount' : token.scope === 'link' ? 'Share' : 'API'}, ${rights(token)}</small></td>
       <td class="number when"><code>${token.id}</code></td><td class="number when">${time(token.created)}</td>
+      <td class="number when">${token.last_use ? time(token.last_use) : 'never'}</td>
       <td class="number">${token.expires ? time(token.expires) : 'never'}</td>
       <td><button class="plain" aria-label=${`Revoke the token ${token.name}`} onClick=${revoke}>Revoke</button></td></tr>`;
   };
-  return html`<${Section} title="Tokens" list=${tokens} row=${row} empty="There are no tokens."
-    head=${html`<th>Token</th><th class="number when">ID</th><th class="number when">Created</th><th class="number">Expires</th>`}>
-    <button onClick=${() => show(NewToken)}>New token</button></${Section}>`;
+  // The section of the users shows their passwords.
+  const list = Array.isArray(tokens) ? tokens.filter(token => token.scope !== 'password') : tokens;
+  return html`<${Section} title="Tokens and links" list=${list} row=${row} empty="There are no tokens."
+    head=${html`<th>Token</th><th class="number when">ID</th><th class="number when">Created</th><th class="number when">Last use</th><th class="number">Expires</th>`}>
+    ${(!permitted.user || permitted.hasPassword) && html`<button onClick=${() => show(permitted.user ? NewOwnToken : NewToken)}>New token</button>`}</${Section}>`;
 }
 
 /** @param {{ invitations: Invitation[] | ApiError, show: Show }} props */
@@ -120,9 +123,14 @@ function Machines({ machines, show }) {
     head=${html`<th>Machine</th><th class="number when">ID</th><th class="number">Last contact</th>`} />`;
 }
 
+/** @param {{ show: Show }} props */
+const Account = ({ show }) => html`<section><h2>Your account</h2>
+  <p>You are logged in as <b>${permitted.user}</b>. To use your folders as a drive, connect to <code>${location.origin}/dav/</code> with that name and your password.</p>
+  <div class="row"><button onClick=${() => show(ChoosePassword)}>Change password</button></div></section>`;
+
 export function Access() {
   const [change, setChange] = useState({}), [opened, setOpened] = useState(null);
-  const { quotas, tokens, invitations, machines, problem } = useReports(fetchLists, change);
+  const { quotas, tokens, invitations, machines, users, groups, problem } = useReports(fetchLists, change);
   useEffect(() => { document.title = 'Access – QuorumFS'; }, []);
   const banner = html`<section class=${problem ? 'banner bad' : 'banner'} role="status">${problem || 'Loading…'}</section>`;
   if (!quotas) return html`<main>${banner}</main>`;
@@ -131,9 +139,12 @@ export function Access() {
   return html`<main class="access">
     ${problem && banner}
     <p class="note" role="status">${change.note}</p>
+    ${permitted.user && html`<${Account} show=${show} />`}
+    ${managesTokens() && html`<${Users} users=${users} groups=${groups} tokens=${tokens} show=${show} /><${Groups} groups=${groups} show=${show} />`}
     <${Directories} quotas=${quotas} tokens=${Array.isArray(tokens) ? tokens : []} show=${show} />
     ${managesTokens() ? html`<${Tokens} tokens=${tokens} show=${show} /><${Invitations} invitations=${invitations} show=${show} />
       <${Machines} machines=${machines} show=${show} />`
+      : permitted.user ? html`<${Tokens} tokens=${tokens} show=${show} />`
       : html`<p class="soft">Only an administrator of the whole cluster can see tokens, invitations and machines.</p>`}
     ${opened && html`<${opened.dialog} ...${opened.props} onDone=${(/** @type {string} */ note) => setChange({ note })} onClose=${() => setOpened(null)} />`}
   </main>`;

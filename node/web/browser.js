@@ -9,7 +9,7 @@ import { Gallery, Tile } from './gallery.js';
 import { Icon } from './icons.js';
 import { Share } from './share.js';
 import { uploads } from './uploads.js';
-import { bytes, counted, decoded, number, permitted, time } from './node.js';
+import { bytes, counted, decoded, isAboveFolders, number, permitted, time } from './node.js';
 
 /** A node keeps the index of a ZIP archive in memory. It has room for this many entries, and tar has no limit. */
 const ZIP_ENTRIES_MAX = 100_000;
@@ -38,17 +38,20 @@ function Download({ url }) {
   return html`<form method="post" action=${path} enctype="text/plain" target="_blank"><input type="hidden" name=${name} value=${value} /><button>Download</button></form>`;
 }
 
-/** Only the clients know the names of users and groups. */
-const ownerOf = entry => `${entry.uid}:${entry.gid}`;
+/** The cluster knows the names of only its own users and groups. */
+const ownerOf = entry => `${permitted.userNames[entry.uid] ?? entry.uid}:${permitted.groupNames[entry.gid] ?? entry.gid}`;
 
 /** The action buttons for `entries`. `show` opens a dialog. */
 function Actions({ entries, usage, show }) {
-  return html`<${Download} url=${downloadUrl(entries, usage)} />
+  const download = html`<${Download} url=${downloadUrl(entries, usage)} />`;
+  if (entries.some(entry => isAboveFolders(`${entry.url}/`))) return download;
+  const isFixed = entries.some(entry => isAboveFolders(entry.url));
+  return html`${download}
     ${entries.length === 1 && (entries[0].isFolder || entries[0].kind === 'file') && html`<button onClick=${() => show(Share, entries)}>Share</button>`}
     ${entries.length === 1 && html`<button onClick=${() => show(Versions, entries)}>Earlier versions</button>`}
     ${permitted.mayWrite && entries.length === 1 && isPast(entries[0]) && html`<button onClick=${() => show(Restore, entries)}>Restore</button>`}
     ${permitted.mayWrite && isPast(entries[0]) && html`<button onClick=${() => show(Copy, entries)}>Copy</button>`}
-    ${permitted.mayWrite && !isPast(entries[0]) && html`
+    ${permitted.mayWrite && !isFixed && !isPast(entries[0]) && html`
       ${entries.length === 1 && html`<button onClick=${() => show(Rename, entries)}>Rename</button>`}
       <button onClick=${() => show(Move, entries)}>Move</button>
       <button onClick=${() => show(Copy, entries)}>Copy</button>
@@ -60,7 +63,7 @@ const Menu = ({ entries, usage, show, onClose }) => html`<${Dialog} title=${entr
   <div class="menu"><${Actions} entries=${entries} usage=${usage} show=${show} /></div></${Dialog}>`;
 
 function Entry({ entry, depth, below, isChosen, onChoice, show }) {
-  const title = entry.path.split('/').slice(depth).join('/');
+  const title = entry.title ?? entry.path.split('/').slice(depth).join('/');
   const opened = entry.isFolder ? html`<${Link} class="folder" href=${`/browse/${entry.url}/`}>${title}</${Link}>`
     : entry.kind === 'file' ? html`<button class="link" onClick=${() => show(Gallery, [entry])}>${title}</button>`
     : html`${title} <span class="soft">(${entry.kind.replace('_', ' ')})</span>`;
@@ -111,6 +114,7 @@ export function Browser() {
   useEffect(() => { document.title = `${decoded(names.at(-1) ?? 'Files')} – QuorumFS`; setNote(''); setChosenUrls([]); setDialog(null); }, [url]);
 
   const isOld = names.includes('.snapshots') && (entries?.every(isPast) ?? true), old = isOld && inSnapshot(folder);
+  const isAbove = isAboveFolders(folder), mayAdd = permitted.mayWrite && !isOld && !isAbove;
   const here = [{ url: names.join('/'), isFolder: true, isOld }];
   const chosen = entries?.filter(entry => chosenUrls.includes(entry.url)) ?? [];
   // A search may find both a folder and entries inside it.
@@ -123,6 +127,7 @@ export function Browser() {
   const drop = event => {
     event.preventDefault();
     setIsTarget(false);
+    if (!mayAdd) return setNote('Files cannot be added here. Open one of your folders first.');
     const dropped = [...event.dataTransfer.items].map(item => item.webkitGetAsEntry()).filter(Boolean);
     uploads.addDropped(folder, dropped).then(load, error => setNote(`Some files were not uploaded: ${error.message}`));
   };
@@ -133,14 +138,14 @@ export function Browser() {
     ${old && html`<section class="banner warn">You are viewing the snapshot ${old.snapshot}. <${Link} href=${`/browse/${old.above}`}>Back to current files</${Link}></section>`}
     <div class="row tools">
       ${permitted.mayWrite && old && html`<button class="primary" onClick=${() => show(Restore, here)}>Restore this folder</button>`}
-      ${permitted.mayWrite && !isOld && html`
+      ${mayAdd && html`
         <button class="primary" onClick=${() => files.current.click()}>Upload</button>
         <button onClick=${() => folders.current.click()}>Upload a folder</button>
         <button onClick=${() => show(NewFolder)}>New folder</button>
         <input type="file" name="folder" webkitdirectory hidden ref=${folders} onChange=${upload} />
         <input type="file" multiple hidden ref=${files} onChange=${upload} />`}
-      ${!isOld && html`<button onClick=${() => show(Deleted, here)}>Deleted</button>`}
-      ${(old || !isOld) && html`<button onClick=${() => show(Versions, here)}>Earlier versions</button>`}
+      ${!isOld && !isAbove && html`<button onClick=${() => show(Deleted, here)}>Deleted</button>`}
+      ${(old || !isOld) && !isAbove && html`<button onClick=${() => show(Versions, here)}>Earlier versions</button>`}
       <${Link} class="button" href=${changedUrl({ view: isGrid ? '' : 'grid' })}>${isGrid ? 'List' : 'Grid'}</${Link}>
       <form role="search" class="row" onSubmit=${lookFor}><input type="search" name="find" key=${url} defaultValue=${find} placeholder="Search by name: report, *.mp4" aria-label="Search in this folder" /><button>Search</button></form>
     </div>
@@ -159,7 +164,7 @@ export function Browser() {
           <${Column} name="mtime" title="Modified" sort=${sort} class="number when" />`}<th class="number when">Owner</th><th></th></tr></thead>
         <tbody>${inOrder(entries, sort, usage).map(entry => html`<${Entry} key=${entry.url} entry=${entry} depth=${names.length} below=${usage.of(entry)}
           isChosen=${chosen.includes(entry)} onChoice=${() => choose(entry)} show=${show} />`)}</tbody></table>`}
-      ${!entries.length && !find && html`<p class="soft">${total ? html`There is no such page. <${Link} href=${changedUrl({ page: '' })}>Go to the first page</${Link}>` : `This folder is empty.${permitted.mayWrite && !isOld ? ' Drop files or folders here, or upload some.' : ''}`}</p>`}
+      ${!entries.length && !find && html`<p class="soft">${total ? html`There is no such page. <${Link} href=${changedUrl({ page: '' })}>Go to the first page</${Link}>` : `This folder is empty.${mayAdd ? ' Drop files or folders here, or upload some.' : ''}`}</p>`}
       ${!find && entries.length > 0 && html`<${Pages} page=${page} total=${total} />
         ${usage.total && html`<p class="soft">${bytes(usage.total.bytes)} in ${counted(usage.total.files, 'file')} and ${counted(usage.total.directories, 'folder')}, including subfolders</p>`}`}`}
     ${chosen.length > 0 && html`<div class="row chosen"><b>${number(chosen.length)} selected</b><${Actions} entries=${outermost} usage=${usage} show=${show} /></div>`}

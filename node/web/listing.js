@@ -2,7 +2,7 @@
 
 import { useEffect, useRef, useState } from './preact.js';
 import { uploads } from './uploads.js';
-import { call, decoded, encoded, explained, get } from './node.js';
+import { call, decoded, encoded, explained, get, isAboveFolders, permitted } from './node.js';
 
 export const PAGE_LENGTH = 500;
 /** The node accepts offsets up to 100,000 in a sorted listing. */
@@ -49,8 +49,19 @@ export function changedUrl(changes) {
 export const withNames = entries => entries.map(entry => (
   { ...entry, url: entry.path_encoded || encoded(entry.path), name: entry.path.split('/').pop(), isFolder: entry.kind === 'directory' }));
 
+/** Returns the home and the team folders of the user, wherever they are. */
+async function listOwnFolders(signal) {
+  const find = async folder => {
+    const above = folder.replace(/[^/]+\/$/, ''), entries = await get(`/files?prefix=${folder.slice(0, -1)}&recursive=false`, { signal });
+    return entries.filter(entry => `${encoded(entry.path)}/` === folder).map(entry => ({ ...entry, title: entry.path.slice(decoded(above).length) }));
+  };
+  const entries = (await Promise.all([...new Set(permitted.folders)].map(find))).flat();
+  return { entries, total: entries.length };
+}
+
 /** Returns the entries of one page and the total number of entries. */
 async function list({ folder, sort, page }, signal) {
+  if (!folder && permitted.user) return listOwnFolders(signal);
   const offset = (page - 1) * PAGE_LENGTH;
   const response = await call('GET', `/files?dir=${folder}&${new URLSearchParams({ sort: sort.replace('name', 'natural'), offset, limit: PAGE_LENGTH })}`, { signal });
   return { entries: await response.json(), total: Number(response.headers.get('X-Total-Count')) };
@@ -103,7 +114,7 @@ export function useListing(url) {
 export function useUsage(folder, entries) {
   const [known, setKnown] = useState({});
   useEffect(() => {
-    if (!entries || entries.some(isPast)) return;
+    if (!entries || entries.some(isPast) || isAboveFolders(folder)) return;
     const asking = new AbortController(), path = decoded(folder);
     get(`/usage/${folder}`, { signal: asking.signal }).then(
       ({ total, largest }) => setKnown({ folder, total, byPath: new Map(largest.map(one => [path + one.name, one])) }),

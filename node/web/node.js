@@ -16,8 +16,9 @@ export const whenLoginIsNeeded = action => { onLoginNeeded = action; };
 export async function call(method, url, options = {}) {
   const response = await fetch(url, { method, cache: 'no-store', ...options });
   if (response.ok) return response;
-  if (response.status === 401) onLoginNeeded();
-  throw new ApiError(response.status, await response.json().catch(() => ({})));
+  const error = new ApiError(response.status, await response.json().catch(() => ({})));
+  if (error.status === 401 && error.code !== 'password_refused') onLoginNeeded();
+  throw error;
 }
 
 export const get = async (url, options) => (await call('GET', url, options)).json();
@@ -43,6 +44,14 @@ export function bytes(count) {
   for (; count >= 1024 && unit < UNITS.length - 1; unit++) count /= 1024;
   return `${unit ? count.toFixed(1) : Math.round(count)} ${UNITS[unit]}`;
 }
+/** Reverses `bytes`. Empty text gives null. */
+export function parseSize(text) {
+  if (!text) return null;
+  const [, count, prefix, binary] = /^(\d+(?:\.\d+)?) *(?:([KMGTP])(I)?B?|B)$/.exec(text.toUpperCase()) ?? [];
+  const size = Math.round(Number(count) * (binary ? 1024 : 1000) ** ' KMGTP'.indexOf(prefix ?? ' '));
+  if (!Number.isFinite(size)) throw new ApiError(400, { message: 'enter a size with its unit, such as 500 MB or 100 GiB' });
+  return size;
+}
 export const number = count => count == null ? '–' : Math.round(count).toLocaleString('en');
 export const counted = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;
 
@@ -63,10 +72,23 @@ export function time(moment) {
   return isToday ? date.toLocaleTimeString() : date.toLocaleString(undefined, { dateStyle: 'medium', timeStyle: 'short' });
 }
 
-/** The permissions of this browser's token. `home` is the folder it is restricted to (percent-encoded, ending in a slash), or empty. */
-export const permitted = { home: '', mayWrite: true, mayAdminister: true, hasToken: false };
+/**
+ * The permissions of this browser's token. `home` is the folder it is restricted to (percent-encoded, ending in a slash), or empty.
+ * `folders` are those of its `user`, in the same form.
+ */
+export const permitted = {
+  home: '', mayWrite: true, mayAdminister: true, seesCluster: true, hasToken: false,
+  user: '', hasPassword: false, folders: /** @type {string[]} */ ([]), userNames: {}, groupNames: {},
+};
 export async function learnWhatIsPermitted() {
   // Without a token this request fails, but a login may not be needed: the node may be open or accept a client certificate.
   const token = await fetch('/login', { cache: 'no-store' }).then(response => response.ok && response.json(), () => null);
-  if (token) Object.assign(permitted, { home: token.directory && `${encoded(token.directory)}/`, mayWrite: token.scope !== 'read', mayAdminister: token.scope === 'admin', hasToken: true });
+  const folder = path => path && `${encoded(path)}/`;
+  if (token) Object.assign(permitted, {
+    home: folder(token.directory), mayWrite: token.scope !== 'read', mayAdminister: token.scope === 'admin', seesCluster: !token.directory && !token.user, hasToken: true,
+    user: token.user, hasPassword: token.has_password, folders: token.folders.map(folder), userNames: token.user_names, groupNames: token.group_names,
+  });
 }
+
+/** Whether the percent-encoded `folder` only leads to the user's folders, so that nothing can be stored or changed in it. */
+export const isAboveFolders = folder => Boolean(permitted.user) && !permitted.folders.some(own => folder.startsWith(own));

@@ -5,7 +5,7 @@ import { Dialog, Link, FormDialog } from './widgets.js';
 import { Copies } from './changes.js';
 import { inSnapshot, isPast, withNames } from './listing.js';
 import { Preview } from './preview.js';
-import { bytes, counted, decoded, explained, get, number, permitted, post, time } from './node.js';
+import { bytes, counted, decoded, explained, get, isAboveFolders, number, permitted, post, time } from './node.js';
 
 const nameOf = url => decoded(url.split('/').pop()) || 'Files';
 
@@ -72,7 +72,7 @@ function useForecast(url, request, isNeeded) {
 export function Restore({ entries: [entry], onChanged, onClose }) {
   const { url, snapshot, depth } = inSnapshot(entry.url), name = nameOf(url), { exists, problem } = usePast(url);
   const [, stem, ending = ''] = entry.isFolder ? [name, name] : name.match(/^(.+?)(\.[^.]+)?$/s);
-  const beside = `${stem} (${snapshot})${ending}`, hasBeside = url && `${url}/` !== permitted.home;
+  const beside = `${stem} (${snapshot})${ending}`, hasBeside = url && `${url}/` !== permitted.home && !isAboveFolders(url);
   const [keepsBoth, setKeepsBoth] = useState(false);
   const to = keepsBoth ? decoded(url.replace(/[^/]+$/, '')) + beside : null;
   const forecast = useForecast(url, { snapshot, depth, to }, entry.isFolder);

@@ -18,6 +18,12 @@ class Uploads extends EventTarget {
     this.#startNext();
   }
 
+  /** Adds files for the upload link at the path `link`, which neither replaces a file nor tells whether one exists. */
+  addToLink(link, files) {
+    for (const file of files) this.items.push({ file, name: file.name, folder: '', link, path: encodeURIComponent(file.name), state: 'waiting', sent: 0 });
+    this.#startNext();
+  }
+
   /** Adds dropped files and folders recursively, including empty folders. */
   async addDropped(folder, entries) {
     const read = async entry => ({ file: await new Promise((...ends) => entry.file(...ends)), name: entry.fullPath.slice(1) });
@@ -69,7 +75,7 @@ class Uploads extends EventTarget {
 
   async #upload(item) {
     try {
-      const isTaken = !item.replaces && await exists(item.path);
+      const isTaken = !item.replaces && !item.link && await exists(item.path);
       if (item.state !== 'running') return;
       if (isTaken) return this.#change(item, { state: 'blocked' });
       await this.#send(item);
@@ -94,7 +100,7 @@ class Uploads extends EventTarget {
         reject(new ApiError(request.status, body));
       };
       request.onerror = request.onabort = () => reject(new TypeError());
-      request.open('PUT', `/upload/${item.path}`);
+      request.open('PUT', (item.link ?? '/upload/') + item.path);
       if (!item.replaces) request.setRequestHeader('If-None-Match', '*');
       request.send(item.file);
     });

@@ -187,6 +187,21 @@ impl Acl {
         self
     }
 
+    /// Returns `acl`, or else an ACL that grants the owner everything, as that of a team's directory: the
+    /// owning group and the group `gid` may do everything, and "other" users nothing.
+    pub fn for_team(acl: Option<Acl>, gid: u32) -> Acl {
+        let all = |tag| Entry {
+            tag,
+            permissions: 0o7,
+        };
+        let team = [Tag::OwningGroup, Tag::Group(gid), Tag::Mask];
+        let mut entries = acl.map_or(vec![all(Tag::Owner), all(Tag::Other)], |acl| acl.0);
+        entries.retain(|entry| !team.contains(&entry.tag));
+        entries.extend(team.map(all));
+        entries.sort_by_key(|entry| entry.tag);
+        Acl(entries).closed()
+    }
+
     /// Returns the value of the extended attribute.
     pub fn encode(&self) -> Bytes {
         let mut value = BytesMut::with_capacity(4 + ENTRY_BYTES * self.0.len());

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::ids::InodeNumber;
 use crate::name::Name;
 use crate::object::ObjectSummary;
-use crate::permissions::Owner;
+use crate::permissions::User;
 
 /// Maximum size of a key, as in S3.
 pub const KEY_BYTES_MAX: usize = 1024;
@@ -88,10 +88,10 @@ impl KeyQuery {
 
 /// The user for whom keys are listed. The listing skips the directories that this user may not list, and
 /// fails with [`crate::FsError::AccessDenied`] if the path or the prefix leads into one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyReader {
-    /// The user and its group.
-    pub user: Owner,
+    /// The user.
+    pub user: User,
     /// The number of directories at the beginning of the path that need no permission.
     pub granted_depth: usize,
 }

@@ -151,7 +151,10 @@ pub const RESTORES: u32 = 38;
 pub const SUBTREES: u32 = 39;
 /// A node returns the SHA-256 of a chunk that a client with a mount token has put without one.
 pub const DIGESTS: u32 = 40;
+/// There are users and groups, and the uses of tokens and links are recorded (`LogBody::ChangePeople`,
+/// `LogBody::NoteUse`, and the rows `people` and `last_use` of `meta`).
+pub const USERS: u32 = 41;
 /// The level of the previous release. A cluster serves nothing below it, and refuses the nodes that lack it.
 pub const OLDEST: u32 = SHARES;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = DIGESTS;
+pub const NEWEST: u32 = USERS;

@@ -33,10 +33,34 @@ pub struct Owner {
     pub gid: u32,
 }
 
-impl Owner {
-    /// Whether this user, as a member of only this group, has the `wanted` permissions on `inode`.
-    pub fn may(self, inode: &Attributes, acl: Option<&Acl>, wanted: u16) -> bool {
-        permits(Some(self.uid), |gid| gid == self.gid, inode, acl, wanted)
+/// The IDs with which a user's permissions are checked.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[display("{uid}:{gid}")]
+pub struct User {
+    /// The user ID.
+    pub uid: u32,
+    /// The primary group ID.
+    pub gid: u32,
+    /// The other groups.
+    pub groups: Vec<u32>,
+}
+
+impl From<Owner> for User {
+    fn from(Owner { uid, gid }: Owner) -> User {
+        let groups = Vec::new();
+        User { uid, gid, groups }
+    }
+}
+
+impl User {
+    /// Whether this user is a member of the group `gid`.
+    pub fn is_in(&self, gid: u32) -> bool {
+        gid == self.gid || self.groups.contains(&gid)
+    }
+
+    /// Whether this user has the `wanted` permissions on `inode`.
+    pub fn may(&self, inode: &Attributes, acl: Option<&Acl>, wanted: u16) -> bool {
+        permits(Some(self.uid), |gid| self.is_in(gid), inode, acl, wanted)
     }
 }
 

@@ -304,6 +304,7 @@ def start_samba(cluster: Launcher, tops: dict[str, Path]) -> Callable[[str, str]
     text = f"[global]\ninterfaces = 127.0.0.1\nbind interfaces only = yes\nsmb ports = {port}\nload printers = no\n"
     text += f"log file = {state}/log\nvfs objects = fruit streams_xattr\n" + "".join(f"{place} = {state}\n" for place in places)
     [section] = re.findall(r"```ini\n(.*?)```", (HERE / "../../node/docs/nas.md").read_text(), re.DOTALL)
+    section = section.partition("[homes]")[0]
     for share, top in tops.items():
         own = section.replace("[office]", f"[{share}]").replace("/mnt/shared", str(top))
         text += re.sub(r"(?<=[@ ])office$", GROUP, own, flags=re.MULTILINE)

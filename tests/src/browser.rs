@@ -221,8 +221,9 @@ impl Browser {
     /// line.
     #[track_caller]
     pub fn fill(&self, field: &str, text: &str) {
-        let path =
-            format!("(//input[@aria-label=\"{field}\" or @name=\"{field}\" or @type=\"{field}\"])[last()]");
+        let path = format!(
+            "(//input[@aria-label=\"{field}\" or @name=\"{field}\" or @type=\"{field}\" or ../span=\"{field}\"])[last()]"
+        );
         let element = self.element(&path);
         if !["file", "folder"].contains(&field) {
             self.command(&format!("{element}/clear"), &json!({}));

@@ -86,7 +86,8 @@ class Share:
         self.c.wait_for("quorumfs --json members | grep '\"failures_tolerated\": *1'")
 
     def set_password(self) -> None:
-        self.a.run(self.printed("smbpasswd -a").replace("-a", "-s -a"), "word\nword\n")
+        for server in self.servers:
+            server.run(self.printed("smbpasswd -a").replace("-a", "-s -a"), "word\nword\n")
 
     def set_up(self) -> None:
         self.network.start_name_server()
@@ -98,11 +99,10 @@ class Share:
         self.a.run("quorumfs init a")
         for node in (self.b, self.c):
             node.run("quorumfs join", self.a.run(f"quorumfs invite {node.name} 2>/dev/null"))
+        self.a.run(self.printed("group add"))
         for server in self.servers:
             server.run(f"quorumfs join {SHARED}", self.c.run(f"quorumfs invite {server.name} --mount 2>/dev/null"))
-            server.run(self.printed("groupadd"))
             server.run("cat >>/etc/samba/smb.conf", self.printed("[office]"))
-        self.a.run(self.printed("chgrp office"))
         self.set_password()
         self.a.run(self.printed("systemctl restart smbd"))
         self.desk.wait_for(f"{SMBCLIENT.replace(ADDRESS, 'a')} -c ls")

@@ -19,6 +19,7 @@ use crate::commands::debug::DebugAction;
 use crate::commands::disk::DiskAction;
 use crate::commands::du::DuArgs;
 use crate::commands::get::GetArgs;
+use crate::commands::group::GroupAction;
 use crate::commands::history::HistoryArgs;
 use crate::commands::init::InitArgs;
 use crate::commands::invite::InviteArgs;
@@ -43,6 +44,7 @@ use crate::commands::stolen::StolenArgs;
 use crate::commands::tls::TlsArgs;
 use crate::commands::token::TokenAction;
 use crate::commands::top::TopArgs;
+use crate::commands::user::UserAction;
 use crate::commands::verify::VerifyArgs;
 use crate::commands::volume::VolumeAction;
 use crate::commands::volume_plugin::VolumePluginArgs;
@@ -122,6 +124,16 @@ pub enum Command {
         #[command(subcommand)]
         action: Option<MountsAction>,
     },
+    /// List the users (the default), or add or remove one.
+    User {
+        #[command(subcommand)]
+        action: Option<UserAction>,
+    },
+    /// List the groups with their team folders (the default), or change them.
+    Group {
+        #[command(subcommand)]
+        action: Option<GroupAction>,
+    },
     /// Create, list or revoke tokens for the API, for S3 and for mounts.
     Token {
         #[command(subcommand)]
@@ -136,7 +148,7 @@ pub enum Command {
     /// Shut out a stolen node or client, and show what is left to check.
     ///
     /// This revokes the machine's certificates, tokens and backup job. A node is also removed, and the CA,
-    /// all S3 keys and all share links are replaced. The command shows its plan and asks first. It can be
+    /// all S3 keys, all share links and all passwords are replaced. The command shows its plan and asks first. It can be
     /// interrupted and repeated.
     Stolen(StolenArgs),
     /// Verify a file's replicas on every node, and repair corrupt ones.
@@ -152,10 +164,9 @@ pub enum Command {
     Get(GetArgs),
     /// Upload a file or directory.
     Put(PutArgs),
-    /// Print a link with which anybody can download a file or directory.
+    /// Print a link with which anybody can download a file or directory, or upload files.
     ///
-    /// The link serves whatever the path contains at the time of the download. It ends early if the token
-    /// that created it is revoked or expires.
+    /// The link ends early if the token that created it is revoked or expires.
     Share(ShareArgs),
     /// Remove files, links and directories.
     Rm(RmArgs),

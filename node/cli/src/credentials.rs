@@ -2,7 +2,7 @@
 
 use itertools::Itertools as _;
 use jiff::Timestamp;
-use quorumfs_api::access::{CredentialView, LINK_SCOPE, TokenView};
+use quorumfs_api::access::{CredentialView, LINK_SCOPE, PASSWORD_SCOPE, TokenView};
 use quorumfs_api::identities::{CertificateView, InvitationView};
 use quorumfs_api::membership::MembershipView;
 use quorumfs_api::status::StatusReport;
@@ -72,25 +72,29 @@ pub fn access(token: &TokenView) -> String {
 
 /// Returns the token's directory, or a word for those that are its own.
 pub fn reach(token: &TokenView) -> String {
-    if token.limited {
+    if token.limited || (token.user.is_some() && token.directory.is_empty()) {
         "(own)".into()
     } else {
         format!("/{}", token.directory)
     }
 }
 
-/// Returns ` as UID:GID`, or nothing.
+/// Returns ` as USER`, ` as UID:GID`, or nothing.
 pub fn owner_suffix(token: &TokenView) -> String {
-    token
-        .owner
-        .as_ref()
-        .map(|owner| format!(" as {owner}"))
-        .unwrap_or_default()
+    let owner = token.user.as_ref().or(token.owner.as_ref());
+    owner.map_or_default(|owner| format!(" as {owner}"))
 }
 
 pub fn of_token(token: &TokenView) -> Credential {
     let (kind, remedy) = match token.scope.as_str() {
         "backup" => ("backup job", format!("quorumfs backup remove {}", token.name)),
+        PASSWORD_SCOPE => (
+            "login",
+            format!(
+                "quorumfs user password {}",
+                token.user.as_deref().unwrap_or_default()
+            ),
+        ),
         LINK_SCOPE => ("share link", format!("quorumfs token revoke {}", token.id)),
         _ if token.mount => ("mount token", format!("quorumfs token revoke {}", token.id)),
         _ => ("token", format!("quorumfs token revoke {}", token.id)),

@@ -26,7 +26,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         "Nodes, disks and mounts",
         &["members", "layout", "disk", "machines", "mounts", "settings"],
     ),
-    ("Access", &["token", "public", "tls", "stolen"]),
+    ("Access", &["user", "group", "token", "public", "tls", "stolen"]),
     (
         "Integration",
         &["volume", "volume-plugin", "kubernetes", "completions", "man"],
@@ -34,11 +34,12 @@ const GROUPS: [(&str, &[&str]); 7] = [
 ];
 
 /// Each example appears in the help of the command that it runs.
-const EXAMPLES: [&str; 38] = [
+const EXAMPLES: [&str; 43] = [
     "init a b c",
     "init a b --witness c",
     "invite d",
     "invite laptop --mount --directory projects",
+    "invite laptop --user anna",
     "invite worker1 --volumes",
     "join",
     "join /mnt/shared",
@@ -50,6 +51,7 @@ const EXAMPLES: [&str; 38] = [
     "rm -r projects/drafts",
     "sync /mnt/shared",
     "share projects/plan.odt --expires 2d",
+    "share projects/inbox --upload 10GiB",
     "quota set projects --bytes 100GiB",
     "snapshot create before-upgrade",
     "snapshot send before-upgrade --to /backup/shared",
@@ -67,6 +69,9 @@ const EXAMPLES: [&str; 38] = [
     "settings eviction_s=30",
     "disk add /mnt/disk1",
     "disk drain /mnt/disk1 --wait",
+    "user add anna --group office --quota 100GiB",
+    "user remove anna --links-to ben",
+    "group add office --directory office",
     "token create desk --mount --directory projects",
     "token create backups --s3",
     "public add apps/media",

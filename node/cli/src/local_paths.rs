@@ -26,6 +26,7 @@ use crate::arguments::Command;
 use crate::commands::backup::BackupAction;
 use crate::commands::du::DuArgs;
 use crate::commands::get::GetArgs;
+use crate::commands::group::GroupAction;
 use crate::commands::history::HistoryArgs;
 use crate::commands::public::PublicAction;
 use crate::commands::put::PutArgs;
@@ -33,6 +34,7 @@ use crate::commands::quota::QuotaAction;
 use crate::commands::rm::RmArgs;
 use crate::commands::snapshot::{PurgeArgs, SnapshotAction};
 use crate::commands::token::TokenAction;
+use crate::commands::user::UserAction;
 use crate::commands::verify::VerifyArgs;
 
 /// The maximum number of symbolic links on the way to a mount.
@@ -142,6 +144,12 @@ fn paths_of(command: &Command) -> Vec<&String> {
             _ => Vec::new(),
         },
         Command::Invite(invite) => invite.directory.iter().collect(),
+        Command::User {
+            action: Some(UserAction::Add { home: path, .. }),
+        }
+        | Command::Group {
+            action: Some(GroupAction::Add { directory: path, .. }),
+        } => path.iter().collect(),
         Command::Share(share) => vec![&share.path],
         Command::Ls(listing) => vec![&listing.prefix],
         Command::Rm(RmArgs { paths, .. }) => paths.iter().collect(),

@@ -30,9 +30,9 @@ use quorumfs_local::output::{complain, is_unprintable};
 use arguments::{Arguments, Command, Purpose, reject_empty_values};
 use commands::debug::{self, DebugAction};
 use commands::{
-    audit, backup, bench, completions, disk, doctor, du, get, history, init, invite, join, kubernetes,
+    audit, backup, bench, completions, disk, doctor, du, get, group, history, init, invite, join, kubernetes,
     layout, leave, ls, machines, man, members, mounts, public, put, quota, restore, rm, settings, share,
-    snapshot, status, stolen, sync, tls, token, top, verify, volume, volume_plugin, webhook,
+    snapshot, status, stolen, sync, tls, token, top, user, verify, volume, volume_plugin, webhook,
 };
 
 const VERSION: &str = quorumfs_macros::version!();
@@ -130,6 +130,8 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Settings(wanted) => settings::run(&node()?, &wanted.changes, json)?,
         Command::Machines { action } => return machines::run(connection, action.as_ref(), json),
         Command::Mounts { selection, action } => mounts::run(&node()?, selection.all, action.as_ref(), json)?,
+        Command::User { action } => user::run(&node()?, action.as_ref(), json)?,
+        Command::Group { action } => group::run(&node()?, action.as_ref(), json)?,
         Command::Token { action } => token::run(&node()?, action, json)?,
         Command::Tls(options) => tls::run(connection, options, json)?,
         Command::Stolen(wanted) => return stolen::run(connection, wanted, json),

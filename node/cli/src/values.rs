@@ -3,6 +3,7 @@
 use bytesize::ByteSize;
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp};
+use quorumfs_proto::name::is_plain;
 
 pub fn whole_seconds(text: &str) -> Result<u32, &'static str> {
     seconds_after(Timestamp::UNIX_EPOCH, text)
@@ -31,6 +32,17 @@ pub fn seconds(text: &str) -> Result<f64, String> {
         .ok()
         .filter(|seconds| (0.1..=3600.0).contains(seconds));
     seconds.ok_or_else(|| String::from("expected a number from 0.1 to 3600"))
+}
+
+/// Accepts only what is safe in a URL and in a message. The nodes have the full rule for new names.
+pub fn account_name(text: &str) -> Result<String, &'static str> {
+    let is_name = !text.is_empty() && is_plain(text, b"_-");
+    (is_name.then(|| text.to_string())).ok_or("expected a name of the characters a-z, 0-9, _ and -")
+}
+
+/// Truncates a time in RFC 3339 to minutes.
+pub fn to_minutes(time: Option<&str>) -> String {
+    time.and_then(|time| time.get(..16)).unwrap_or("never").into()
 }
 
 pub fn parse_yes_or_no(text: &str) -> Result<bool, &'static str> {

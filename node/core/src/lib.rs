@@ -5,6 +5,7 @@
 pub mod filesystem_id;
 pub mod identities;
 pub mod node;
+pub mod people;
 pub mod roles;
 pub mod sightings;
 pub mod token_text;

@@ -1,20 +1,22 @@
-//! Brings the uses of credentials that this node sees into the [record](quorumfs_metadata::machines).
+//! Brings the uses of credentials that this node sees into the metadata: the
+//! [machines](quorumfs_metadata::machines) that have used each, and the last use of tokens and links.
 //!
 //! Invariants:
 //! - Noting a use never waits and never fails. It stays pending during an outage.
 //! - The memory and the log entries are bounded for each credential.
 //! - An idle cluster sends no messages for this.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
+use quorumfs_metadata::TokenId;
 use quorumfs_metadata::machines::{Held, USES_MAX};
-use quorumfs_node_cluster::administration::{AdminRequest, ask_leader};
+use quorumfs_node_cluster::administration::{AdminError, AdminRequest, ask_leader};
 use quorumfs_node_cluster::replication::Context;
-use quorumfs_proto::Machine;
+use quorumfs_proto::{Machine, Timestamp, level};
 use quorumfs_runtime::tls::fingerprint;
 use quorumfs_runtime::tls::issue::Subject;
 use quorumfs_runtime::{Step, StepResult, this_machine};
@@ -30,6 +32,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Sightings {
     /// In the order of their arrival, because the first user of a credential gets its name.
     pending: Mutex<BTreeMap<Held, Vec<Machine>>>,
+    /// The tokens whose last use is outdated, or with the second ID their links.
+    used: Mutex<BTreeSet<(TokenId, Option<TokenId>)>>,
     has_grown: Notify,
 }
 
@@ -42,6 +46,21 @@ impl Sightings {
         let machines = pending.entry(held).or_default();
         if machines.len() < USES_MAX && !machines.contains(&machine) {
             machines.push(machine);
+            self.has_grown.notify_one();
+        }
+    }
+
+    /// Notes that `token` or its `link` was presented, which the caller has verified. `last` is its recorded
+    /// last use.
+    pub fn note_use(
+        &self,
+        context: &Context,
+        token: TokenId,
+        link: Option<TokenId>,
+        last: Option<Timestamp>,
+    ) {
+        let is_due = last.is_none_or(|last| is_older(context, last, REFRESH));
+        if is_due && context.feature_level() >= level::USERS && self.used.lock().insert((token, link)) {
             self.has_grown.notify_one();
         }
     }
@@ -87,7 +106,21 @@ async fn record_pending((sightings, context): Parts) -> StepResult {
             .split_off(machines.len());
         pending.extend((!later.is_empty()).then_some((held, later)));
     }
+    let used = sightings.used.lock().clone();
+    for (token, link) in used {
+        match ask_leader(&context, AdminRequest::NoteUse(token, link, 0), LEADER_TIMEOUT).await {
+            // Otherwise the next request would be recorded again.
+            Ok(_) => drop(context.catch_up().await),
+            Err(AdminError::Rejected(_)) => {}
+            Err(error) => return Err(error).context("cannot record the use of a token yet"),
+        }
+        sightings.used.lock().remove(&(token, link));
+    }
     Ok(Step::Idle)
+}
+
+fn is_older(context: &Context, time: Timestamp, age: Duration) -> bool {
+    context.stamps.now().seconds.abs_diff(time.seconds) > age.as_secs()
 }
 
 /// Records that `machine` has presented `held`, unless that is recorded and recent, or cannot be recorded.
@@ -103,7 +136,7 @@ async fn record_unless_within(
 ) -> anyhow::Result<()> {
     let uses = context.view().uses_of(held)?;
     let is_due = match uses.iter().find(|known| known.machine == *machine) {
-        Some(known) => context.stamps.now().seconds.abs_diff(known.last.seconds) > age_max.as_secs(),
+        Some(known) => is_older(context, known.last, age_max),
         None => uses.len() < USES_MAX,
     };
     if is_due {

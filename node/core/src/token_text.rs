@@ -29,8 +29,18 @@ impl TokenText {
 
     /// Generates a token with the given ID and a random secret.
     pub fn with_id(id: TokenId) -> TokenText {
-        let secret = format!("{:0SECRET_DIGITS$x}", rand::random::<u128>());
+        TokenText::with_secret(id, rand::random())
+    }
+
+    /// Returns the token with this secret, which is the same on every node that computes it.
+    pub fn with_secret(id: TokenId, secret: u128) -> TokenText {
+        let secret = format!("{secret:0SECRET_DIGITS$x}");
         TokenText { id, secret }
+    }
+
+    /// Reverses [`TokenText::with_secret`].
+    pub fn secret(&self) -> u128 {
+        u128::from_str_radix(&self.secret, 16).expect("the secret has 32 hexadecimal digits")
     }
 
     /// Returns the digest of the secret, which is stored for verification.

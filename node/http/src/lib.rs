@@ -6,6 +6,7 @@ pub mod authorization;
 pub mod backup_facts;
 pub mod metrics;
 pub mod pages;
+mod people;
 pub mod public_buckets;
 pub mod status;
 pub mod stopping;

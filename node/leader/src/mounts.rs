@@ -12,6 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorumfs_metadata::people::People;
 use quorumfs_metadata::{ApplyResult, ClusterKey, Failure, LogBody, MountToken, TokenId, View};
 use quorumfs_proto::{FsError, InodeNumber, Machine, Refusal, SessionId};
 use quorumfs_runtime::ToEnd;
@@ -86,8 +87,25 @@ pub fn create_token(leader: Arc<LeaderCalls>, id: TokenId, mut token: MountToken
 
 /// Removes a token. The session tracker then ends its sessions.
 pub async fn revoke_token(leader: &LeaderCalls, id: TokenId) -> Decision {
+    commit_revocation(leader, LogBody::RemoveMountToken { id }).await
+}
+
+/// Replaces the users and groups, which may remove mount tokens.
+pub async fn change_people(leader: &LeaderCalls, next: People) -> Decision {
+    let view = leader.context.view();
+    let revokes = (view.people().ending_with(&next)).any(|id| view.mount_token(id).is_some());
+    drop(view);
+    let body = LogBody::ChangePeople(Box::new(next));
+    if revokes {
+        commit_revocation(leader, body).await
+    } else {
+        commit(leader, body).await
+    }
+}
+
+async fn commit_revocation(leader: &LeaderCalls, body: LogBody) -> Decision {
     let_mounts_commit(leader, Occasion::Commit, EVICTION_GRACE).await;
-    let decision = commit(leader, LogBody::RemoveMountToken { id }).await;
+    let decision = commit(leader, body).await;
     // The terms of a write lease name the enclosing boundary, which may be gone now.
     leader.leases.recall_all_writes();
     decision

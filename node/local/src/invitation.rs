@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use flate2::Compression;
 use flate2::read::{ZlibDecoder, ZlibEncoder};
-use quorumfs_runtime::invitation::Invitation;
+use quorumfs_runtime::invitation::{Invitation, UserInvitation};
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::pasted;
 use serde::{Deserialize, Serialize};
@@ -27,6 +27,8 @@ pub const BYTES_MAX: u64 = 1 << 20;
 pub enum Pasted {
     /// An invitation that must be redeemed at a node.
     Short(Invitation),
+    /// The same for all folders of a user.
+    User(UserInvitation),
     /// The long invitation of a node.
     Node(NodeString),
     /// The long invitation of a mount.
@@ -56,6 +58,10 @@ impl Pasted {
             pasted::decode(encoded)
                 .and_then(|json| serde_json::from_slice(&json).ok())
                 .map(Pasted::Worker)
+                .context("the invitation is incomplete or corrupt; copy all of it again")
+        } else if let Some(encoded) = text.strip_prefix(UserInvitation::PREFIX) {
+            UserInvitation::parse(encoded)
+                .map(Pasted::User)
                 .context("the invitation is incomplete or corrupt; copy all of it again")
         } else if text.starts_with(MountString::PREFIX) {
             MountString::decode(&text).map(Pasted::Mount)

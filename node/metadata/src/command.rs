@@ -83,6 +83,8 @@ impl LogCommand {
             | LogBody::SetLimitedToken { .. }
             | LogBody::SetLink { .. }
             | LogBody::SetRestore { .. }
+            | LogBody::ChangePeople(_)
+            | LogBody::NoteUse { .. }
             | LogBody::SetToken { .. } => false,
         }
     }
@@ -461,6 +463,23 @@ pub enum LogBody {
         path: Vec<quorumfs_proto::Name>,
         /// The attempt; `None` ends the restore.
         attempt: Option<crate::backups::restores::Attempt>,
+    },
+    /// Replaces the users and groups, creates the accounts of new users, and revokes the tokens that no user
+    /// has any more. Fails with [`FsError::Stale`] unless the epoch is the next one, and with
+    /// [`FsError::NoSpace`] if there are too many tokens. From [`level::USERS`](crate::level::USERS) on.
+    #[display("change the users")]
+    ChangePeople(Box<crate::people::People>),
+    /// Records the use of an API token or a share link. Fails with [`FsError::NotFound`] for an unknown link,
+    /// and with [`FsError::FileTooLarge`] if it has too few bytes left. From
+    /// [`level::USERS`](crate::level::USERS) on.
+    #[display("record a use")]
+    NoteUse {
+        /// The token, or the issuer of the link.
+        token: TokenId,
+        /// The link.
+        link: Option<TokenId>,
+        /// The size of an upload through the link.
+        bytes: u64,
     },
 }
 

@@ -50,6 +50,7 @@ pub mod machines;
 mod namespace;
 mod objects;
 mod omissions;
+pub mod people;
 mod query_cost;
 mod quotas;
 mod sessions;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, EXTENTS_REPLY_MAX};
 use quorumfs_proto::lock::FileLocks;
 use quorumfs_proto::path_lock::LockedPath;
-use quorumfs_proto::permissions::depends_on_acl;
+use quorumfs_proto::permissions::{User, depends_on_acl};
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail, ExtentsPage, NAMES_ASKED_MAX};
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{Acl, AclKind};
@@ -87,7 +87,7 @@ impl View {
             Query::PathLocks { path } => Ok(Reply::PathLocks(self.path_locks(path)?)),
             Query::Past(query) => self.query_snapshots(query),
             Query::ListKeys(query) => self.list_keys(query, None).map(Reply::Keys),
-            Query::ListKeysFor(query, reader) => self.list_keys(query, Some(*reader)).map(Reply::Keys),
+            Query::ListKeysFor(query, reader) => self.list_keys(query, Some(reader)).map(Reply::Keys),
             Query::Settings => Ok(Reply::Settings(self.settings()?)),
             Query::Durability => Ok(Reply::Durability(self.durability()?)),
             Query::WriteBack => Ok(Reply::WriteBack(self.write_back()?)),
@@ -465,7 +465,7 @@ impl View {
     }
 
     /// Whether `user` has the `wanted` permissions on `inode`.
-    pub(crate) fn permits(&self, user: Owner, inode: &Attributes, wanted: u16) -> Result<bool, Failure> {
+    pub(crate) fn permits(&self, user: &User, inode: &Attributes, wanted: u16) -> Result<bool, Failure> {
         let mut acl = None;
         if depends_on_acl(inode, Some(user.uid))
             && let Ok(value) = Failure::split(self.xattr(inode.inode, &AclKind::Access.name()))?

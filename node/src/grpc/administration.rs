@@ -141,6 +141,10 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
         AdminRequest::SetRestore(path, attempt) => {
             commit(parts, LogBody::SetRestore { path, attempt }).await?;
         }
+        AdminRequest::ChangePeople(next) => mounts::change_people(leader(parts).await?, next).await??,
+        AdminRequest::NoteUse(token, link, bytes) => {
+            commit(parts, LogBody::NoteUse { token, link, bytes }).await?;
+        }
         AdminRequest::SetWebhook(url) => {
             commit(parts, LogBody::SetWebhook(url)).await?;
         }

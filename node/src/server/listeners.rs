@@ -230,7 +230,11 @@ pub async fn serve_http(
             Extension(gateway.clone()),
             Extension(urls),
         ))
-        .merge(admin::share_downloads(authorizer.clone(), gateway.clone()))
+        .merge(admin::link_routes(
+            node.clone(),
+            authorizer.clone(),
+            gateway.clone(),
+        ))
         .merge(pages::routes());
     let router = authorization::protected(gateway.rest(admin), authorizer.clone());
     let router = with_request_metrics(until_stopping::<ApiError>(router, stopping.clone()), &node);

@@ -178,6 +178,7 @@ impl Cluster {
             days,
             mount: true,
             owner: None,
+            user: None,
             s3: false,
         };
         decode(&tokens::create(&self.node, &wanted)?)

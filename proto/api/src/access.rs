@@ -1,5 +1,7 @@
 //! Who has access: tokens, S3 keys, share links and mounts.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -31,9 +33,11 @@ pub const RESTORE_TOKEN_DAYS: u32 = 30;
 
 /// The scope with which `/tokens` lists a share link.
 pub const LINK_SCOPE: &str = "link";
+/// The scope with which `/tokens` lists a user's password, or the link for choosing one.
+pub const PASSWORD_SCOPE: &str = "password";
 
 /// A request to create a token.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TokenRequest {
     /// A label that describes the token's purpose; at most 100 bytes.
@@ -55,6 +59,10 @@ pub struct TokenRequest {
     /// an API token also has only the permissions of that user and group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
+    /// The user to whom the token belongs, in place of `owner`. It has that user's permissions, reaches at
+    /// most the home and the team folders, and ends with the user. A mount token is for the home by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
     /// Also return the token's S3 keys. A mount token has none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub s3: bool,
@@ -70,6 +78,7 @@ impl TokenRequest {
             days: None,
             mount: false,
             owner: None,
+            user: None,
             s3: false,
         }
     }
@@ -82,7 +91,8 @@ pub struct TokenView {
     pub id: String,
     /// A label that describes the token's purpose.
     pub name: String,
-    /// `read`, `write` or `admin`; `backup` for a backup job, and `link` for a share link.
+    /// `read`, `write` or `admin`; `backup` for a backup job, `link` for a share link, and `password` for a
+    /// user's password.
     pub scope: String,
     /// The directory to which the token is restricted; empty if there is none.
     pub directory: String,
@@ -97,6 +107,15 @@ pub struct TokenView {
     pub mount: bool,
     /// The owner of everything that is created with the token, as `UID:GID`.
     pub owner: Option<String>,
+    /// The user to whom it belongs, if any.
+    #[serde(default)]
+    pub user: Option<String>,
+    /// When it was last used, within ten minutes (RFC 3339). A mount token is used when a mount connects.
+    #[serde(default)]
+    pub last_use: Option<String>,
+    /// For an upload link, the number of bytes that it still accepts.
+    #[serde(default)]
+    pub upload_bytes_left: Option<u64>,
     /// False while a new mount token does not work yet, because the nodes are counting the files in its
     /// directory.
     pub ready: bool,
@@ -240,6 +259,38 @@ pub struct ShareRequest {
     /// is replaced.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follow: bool,
+    /// A password that visitors must enter too, of at least 8 characters.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub password: Option<String>,
+    /// Create an upload link, which accepts this many bytes in all, and shows nothing of its directory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub upload_bytes: Option<u64>,
+}
+
+/// What the page of a share link shows.
+#[derive(Debug, Default, Serialize, ToSchema)]
+pub struct SharedPage {
+    /// `file`, `directory` or `upload`.
+    pub kind: &'static str,
+    /// The name of the file or directory; empty for an upload link.
+    pub name: String,
+    /// For an upload link, the number of bytes that it still accepts.
+    pub upload_bytes_left: Option<u64>,
+    /// The files and directories in the listed directory.
+    pub entries: Vec<SharedEntry>,
+    /// Whether the directory has more entries than a page shows.
+    pub is_partial: bool,
+}
+
+/// An entry of a shared directory.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct SharedEntry {
+    /// The name, percent-encoded.
+    pub name: String,
+    /// The size of a file; null for a directory.
+    pub size: Option<u64>,
+    /// The modification time (RFC 3339).
+    pub mtime: String,
 }
 
 /// A new share link.
@@ -257,19 +308,33 @@ pub struct NewShare {
     pub token_id: Option<String>,
 }
 
-/// A login request.
+/// A login request, with either `token`, or `user` and `password`.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LoginRequest {
     /// The token.
-    pub token: String,
+    pub token: Option<String>,
+    /// The name of a user.
+    pub user: Option<String>,
+    /// That user's password.
+    pub password: Option<String>,
 }
 
 /// The permissions of a token.
-#[derive(Serialize, ToSchema)]
+#[derive(Default, Serialize, ToSchema)]
 pub struct Permitted {
     /// `read`, `write` or `admin`.
     pub scope: &'static str,
     /// The directory to which the token is restricted; empty if it is unrestricted.
     pub directory: String,
+    /// The user to whom the token belongs, if any.
+    pub user: Option<String>,
+    /// Whether that user has logged in with the password.
+    pub has_password: bool,
+    /// That user's home, followed by the team folders.
+    pub folders: Vec<String>,
+    /// The names of the users by their IDs; only for users, and for tokens that reach all files.
+    pub user_names: BTreeMap<u32, String>,
+    /// The same for groups.
+    pub group_names: BTreeMap<u32, String>,
 }

@@ -11,7 +11,8 @@ use crate::access::{CredentialView, TokenRequest, TokenView};
 pub struct InvitationRequest {
     /// Invite a node. This replaces an unused invitation for the same address.
     pub node: Option<InvitedNode>,
-    /// Invite a client, which gets this mount token.
+    /// Invite a client, which gets this mount token. With a `user` and no `directory`, it gets one for the
+    /// home and for each team folder.
     pub mount: Option<TokenRequest>,
     /// Invite a worker with this name, which gets the administrator's token `volumes of NAME`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

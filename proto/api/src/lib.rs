@@ -28,6 +28,7 @@ pub mod machines;
 pub mod membership;
 pub mod metrics;
 pub mod nodes;
+pub mod people;
 pub mod restores;
 pub mod settings;
 pub mod snapshots;

@@ -115,6 +115,9 @@ pub struct SavedSettings {
     pub schedule: Option<ScheduleView>,
     /// The settings of snapshots; only in a backup of the entire filesystem.
     pub snapshots: Option<SnapshotSettingsView>,
+    /// The users and groups, if there are any; only in a backup of the entire filesystem.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub people: Option<crate::people::SavedPeople>,
 }
 
 /// The quota of a directory.

@@ -7,6 +7,8 @@
 //! Invariant: no error message and no `Debug` output contains any part of the secret.
 
 use anyhow::Context as _;
+use quorumfs_proto::Sha256;
+use quorumfs_proto::name::is_plain;
 
 use crate::pasted;
 
@@ -99,6 +101,51 @@ impl Invitation {
             fingerprint: *fingerprint,
             secret: *secret,
         })
+    }
+}
+
+/// The invitation of a user's machine. It stands for one invitation to mount each of the user's folders.
+#[derive(Debug)]
+pub struct UserInvitation {
+    /// What these have in common. Its secret yields theirs.
+    pub common: Invitation,
+    /// The names of the folders, which are those of the user and the groups.
+    pub folders: Vec<String>,
+}
+
+impl UserInvitation {
+    /// The start of its text, which is otherwise that of an [`Invitation`] with the names as its host.
+    pub const PREFIX: &str = "qfsuser1.";
+
+    /// Returns the invitation for one of the folders.
+    pub fn of_folder(&self, name: &str) -> Invitation {
+        let digest = Sha256::of(&[&self.common.secret, name.as_bytes()].concat());
+        Invitation {
+            secret: std::array::from_fn(|at| digest.0[at]),
+            ..self.common.clone()
+        }
+    }
+
+    /// Returns the text, which is a secret.
+    pub fn encode(&self) -> String {
+        let host = Some(self.folders.join(","));
+        let text = Invitation {
+            host,
+            ..self.common.clone()
+        }
+        .encode();
+        text.replacen(Invitation::PREFIX, Self::PREFIX, 1)
+    }
+
+    /// Parses what follows [`UserInvitation::PREFIX`].
+    pub fn parse(encoded: &str) -> Option<UserInvitation> {
+        let mut common = Invitation::parse(encoded, false)?;
+        let folders = Vec::from_iter(common.host.take()?.split(',').map(String::from));
+        // The names become those of local directories.
+        let is_safe = folders
+            .iter()
+            .all(|name| !name.is_empty() && is_plain(name, b"_-"));
+        is_safe.then_some(UserInvitation { common, folders })
     }
 }
 

@@ -14,7 +14,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 
-use crate::invitation::Invitation;
+use crate::invitation::{Invitation, UserInvitation};
 use crate::pasted;
 
 /// Maximum number of bytes that are read from a token file, in case the path names a device or a large file
@@ -46,7 +46,9 @@ impl MountString {
 
     /// Whether a command's argument is a mount string or an invitation, which no message may repeat.
     pub fn is_secret(word: &str) -> bool {
-        word.starts_with(MountString::PREFIX) || word.starts_with(Invitation::PREFIX)
+        [MountString::PREFIX, Invitation::PREFIX, UserInvitation::PREFIX]
+            .iter()
+            .any(|prefix| word.starts_with(prefix))
     }
 
     /// Returns the string, which is a secret.
@@ -65,6 +67,11 @@ impl MountString {
         match text.strip_prefix(MountString::PREFIX) {
             Some(encoded) => MountString::parse(encoded)
                 .context("the mount string is incomplete or corrupt; copy all of it again"),
+            None if text.starts_with(UserInvitation::PREFIX) => {
+                anyhow::bail!(
+                    "this invitation is for several folders; paste it into `quorumfs join DIRECTORY`"
+                )
+            }
             None if text.starts_with("qfsmount") => {
                 anyhow::bail!("the mount string has a newer format; upgrade QuorumFS on this machine")
             }

@@ -7,6 +7,7 @@ mod defaults;
 mod leaks;
 mod over_http;
 mod posix;
+mod users;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,7 +16,7 @@ use std::path::{Path, PathBuf};
 use quorumfs_tests::{Cluster, Mount, Random, Sandbox, shell};
 
 use self::over_http::Client;
-use self::posix::{Permissions, as_user, entries_below};
+use self::posix::{Permissions, entries_below};
 
 /// The first two share a group.
 const USERS: [(u32, u32); 3] = [(2001, 2100), (2002, 2100), (2003, 2200)];
@@ -47,13 +48,17 @@ fn pick<T: Clone>(random: &mut Random, all: &[T]) -> T {
 }
 
 /// Runs `script` on `mount` as root, with the administrator's token.
-fn administer(cluster: &Cluster<'_>, mount: &Mount, script: &str) -> String {
+pub(super) fn administer(cluster: &Cluster<'_>, mount: &Mount, script: &str) -> String {
     let token = cluster.data_directory(1).join("admin-token");
     let script = format!(
         "test ! -e {0} || export QUORUMFS_TOKEN_FILE={0}\n{script}",
         token.display()
     );
     shell(&cluster.script_in(mount.directory(), &script))
+}
+
+fn seeds(default: u64) -> u64 {
+    std::env::var("QUORUMFS_TEST_SEEDS").map_or(default, |count| count.parse().unwrap())
 }
 
 struct Trees {
@@ -188,9 +193,8 @@ fn judge(
         .filter(|path| then.join(path).is_file())
     {
         let client = pick(&mut trees.random, clients);
-        let is_closed_today = as_user(client.user, &local, || posix::is_denied(fs::read(&path)));
-        let read =
-            |top: &Path, path: String| as_user(client.user, top, || posix::run(&Operation::Read(path)));
+        let is_closed_today = client.locally(&local, || posix::is_denied(fs::read(&path)));
+        let read = |top: &Path, path: String| client.locally(top, || posix::run(&Operation::Read(path)));
         let expected = read(&then, path.clone()).filter(|_| !is_closed_today);
         let past = format!(".snapshots/{snapshot}/{path}");
         let context = format!("seed {seed}: {:?} reads {past}", client.user);
@@ -221,7 +225,7 @@ fn judge(
         );
         let before = entries_below(&local);
         let [expected, on_mount] =
-            [0, 1].map(|tree| as_user(client.user, &trees.tops[tree], || posix::run(&operation)));
+            [0, 1].map(|tree| client.locally(&trees.tops[tree], || posix::run(&operation)));
         assert_eq!(on_mount, expected, "{context} on a mount");
         assert_eq!(
             client.run(&bucket, &operation, way),
@@ -253,7 +257,7 @@ fn http_allows_what_linux_allows() {
     let mount = cluster.mount();
     fs::create_dir(mount.path("judge")).unwrap();
     let clients = USERS.map(|user| Client::new(&cluster, user));
-    let seeds = std::env::var("QUORUMFS_TEST_SEEDS").map_or(12, |count| count.parse().unwrap());
+    let seeds = seeds(12);
     let first = Random::announced().below(1 << 32);
     let mut totals = [0; 2];
     for seed in first..first + seeds {

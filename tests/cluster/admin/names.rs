@@ -59,6 +59,8 @@ const COMMANDS: &str = r#"quorumfs public add -- "$FOLDER"
     quorumfs public list
     quorumfs token list; quorumfs token forget
     quorumfs token create -- "$FOLDER.app"; quorumfs token grant -- "$FOLDER.app" "$FOLDER"
+    quorumfs group add team --directory="$FOLDER.team"; quorumfs group list
+    quorumfs user add anna --home="$FOLDER.home" --group team; quorumfs user list; quorumfs user remove anna
     quorumfs members; quorumfs layout; quorumfs disk
     quorumfs mounts --all; quorumfs machines
     quorumfs settings; quorumfs audit

@@ -23,6 +23,7 @@ const MOUNTING: &str = "node/docs/mounting.md";
 const NAS: &str = "node/docs/nas.md";
 const NETWORK: &str = "node/docs/network.md";
 const OPERATIONS: &str = "node/docs/operations.md";
+const PEOPLE: &str = "node/docs/people.md";
 const REFERENCE: &str = "node/docs/reference.md";
 const S3: &str = "node/docs/s3.md";
 const SECURITY: &str = "node/docs/security.md";
@@ -107,15 +108,26 @@ pub fn database_recipe() -> String {
 /// Returns the steps of the recipe for a NAS, as shell functions. The old NAS is the directory `srv`.
 pub fn nas_recipe() -> String {
     shell_functions([
-        ("create_users", block(NAS, "groupadd --gid")),
         ("move_in", block(NAS, "rsync -aHAXS").replace("root@nas:/", "")),
         ("switch_over", block(NAS, "mv -T /mnt/shared/office.incoming")),
-        ("make_team_folder", block(NAS, "chgrp office")),
+        ("add_people", block(NAS, "--directory office --gid")),
         ("set_password", block(NAS, "smbpasswd -a").replace("-a", "-s -a")),
-        (
-            "create_token",
-            block(NAS, "--directory office").replace(" --link", ""),
-        ),
+    ])
+}
+
+/// Returns the examples of the page on people, as shell functions.
+pub fn people_recipe() -> String {
+    let laptop = block(PEOPLE, "invite laptop --user");
+    let [invite, join] = without_comments(&laptop)[..] else {
+        panic!("a laptop does not take two commands: {laptop}");
+    };
+    shell_functions([
+        ("add_anna", block(PEOPLE, "quorumfs user add anna")),
+        ("invite_laptop", format!("{invite}\n")),
+        ("join_laptop", format!("{}\n", join.replace("sudo ", ""))),
+        ("change_ben", block(PEOPLE, "quorumfs group join")),
+        ("remove_anna", block(PEOPLE, "quorumfs user remove")),
+        ("share_with_guests", block(PEOPLE, "--upload 10GiB")),
     ])
 }
 

@@ -4,7 +4,7 @@
 use std::fs;
 
 use quorumfs_tests::environment::{HANG, tool, wait_for};
-use quorumfs_tests::machines::machines;
+use quorumfs_tests::machines::{Machine, machines};
 use quorumfs_tests::{Cluster, Mount, Sandbox, shell};
 
 use crate::manual::examples::{nas_recipe, programs, samba_share};
@@ -53,6 +53,27 @@ pub(crate) fn shell_in(cluster: &Cluster<'_>, mount: &Mount) -> impl Fn(&str) ->
     move |script| shell(&format!("{prelude}{script}"))
 }
 
+/// Starts Samba with the manual's shares, after `passwords` has given `anna` the password `word`.
+pub(crate) fn start_samba(sandbox: &Sandbox, machine: &Machine, passwords: &str) {
+    let config = format!("{SAMBA_SERVER}{}", samba_share());
+    fs::write(machine.file("/etc/samba/smb.conf"), config).expect("configure Samba");
+    run(
+        machine,
+        &format!("mkdir -p /var/lib/samba/private /var/log/samba /run/samba\n{passwords}"),
+    );
+    machine.start(
+        sandbox,
+        "smbd",
+        "smbd --foreground --no-process-group --debug-stdout",
+    );
+    wait_for("Samba serves the share", HANG, || {
+        machine
+            .run("smbclient //127.0.0.1/office -U anna%word -c ls")
+            .status
+            .success()
+    });
+}
+
 #[test]
 fn nas_recipe_works_and_samba_is_cheap() {
     if tool("smbd").and(tool("smbclient")).is_none() {
@@ -64,13 +85,14 @@ fn nas_recipe_works_and_samba_is_cheap() {
     let recipe = nas_recipe();
     let run = |script: &str| run(a, &format!("{recipe}{script}"));
     run("quorumfs init a; quorumfs invite a --mount | quorumfs join /mnt/shared");
-    run("create_users; useradd --uid 2002 --groups office ben; useradd --uid 2003 guest");
-
     run(
-        "mkdir -p srv/office; cd srv/office; echo old >old; ln old link; chown anna: old; chmod 600 old
-        setfacl -m u:ben:r old; setfattr -n user.tag -v red old",
+        "mkdir -p srv/office; cd srv/office; echo old >old; ln old link; chown 2001:2001 old; chmod 600 old
+        setfacl -m u:2002:r old; setfattr -n user.tag -v red old",
     );
-    run("move_in; move_in; switch_over; make_team_folder");
+    run(
+        "move_in; move_in; switch_over; link=$(add_people | tail -1); echo ${link#*=} >link
+        quorumfs user add ben --uid 2002 --group office; quorumfs user add guest",
+    );
     // A repetition spares newer work.
     run(
         "echo new >/mnt/shared/office/new; move_in; (set -e; switch_over) 2>&1 | grep 'not empty'
@@ -82,20 +104,9 @@ fn nas_recipe_works_and_samba_is_cheap() {
         run(&format!("cd srv/office; {describe}"))
     );
 
-    let config = format!("{SAMBA_SERVER}{}", samba_share());
-    fs::write(a.file("/etc/samba/smb.conf"), config).expect("configure Samba");
-    run(r"mkdir -p /var/lib/samba/private /var/log/samba /run/samba
-        printf 'word\nword\n' | set_password
-        printf 'word\nword\n' | smbpasswd -s -a guest");
-    a.start(
-        &sandbox,
-        "smbd",
-        "smbd --foreground --no-process-group --debug-stdout",
-    );
+    let passwords = r"printf 'word\nword\n' | set_password; printf 'word\nword\n' | smbpasswd -s -a guest";
+    start_samba(&sandbox, a, &format!("{recipe}{passwords}"));
     let smb = |commands: &str| format!("smbclient //127.0.0.1/office -U anna%word -c '{commands}'");
-    wait_for("Samba serves the share", HANG, || {
-        a.run(&smb("ls")).status.success()
-    });
     run(&format!(
         "fails ACCESS_DENIED {}",
         smb("ls").replace("anna", "guest")
@@ -122,10 +133,9 @@ fn nas_recipe_works_and_samba_is_cheap() {
     );
     run("cd /mnt/shared/office; cmp film copy");
 
-    run(
-        r#"curl -fsS --cacert /etc/quorumfs/node-tls/ca.pem -H "Authorization: Bearer $(create_token)" \
-        -T hosts https://a:8081/upload/office/trip/plan.txt"#,
-    );
+    run(r#"C="curl -fsS --cacert /etc/quorumfs/node-tls/ca.pem"
+        $C -d "{\"link\": \"$(cat link)\", \"password\": \"her word\"}" https://a:8081/login/password
+        $C -u 'anna:her word' -T hosts https://a:8081/upload/office/trip/plan.txt"#);
     // A folder from the old NAS passes on neither the team's group nor its ACL.
     run("cd /mnt/shared/office; mkdir drafts; setfacl -bk drafts; chown anna: drafts; chmod 00700 drafts");
     run(&smb(

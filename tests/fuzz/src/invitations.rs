@@ -40,6 +40,7 @@ pub fn check(input: &[u8]) {
 fn normalized(text: &str) -> Option<String> {
     Some(match Pasted::decode(text).ok()? {
         Pasted::Short(short) => short.encode(),
+        Pasted::User(user) => user.encode(),
         Pasted::Node(string) => string.encode().expect("encode"),
         Pasted::Mount(string) => string.encode(),
         Pasted::Worker(string) => string.encode().expect("encode"),

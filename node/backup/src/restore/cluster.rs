@@ -57,6 +57,7 @@ impl<'a> Cluster<'a> {
             days: Some(RESTORE_TOKEN_DAYS),
             mount: true,
             owner: None,
+            user: None,
             s3: false,
         };
         let created: NewToken = decode(&node.post("/tokens", &request)?)?;

@@ -1,4 +1,5 @@
-//! Plans and applies the quotas, exclusions, public buckets, mount tokens and snapshot settings of a restore.
+//! Plans and applies the quotas, exclusions, public buckets, mount tokens, users and snapshot settings of a
+//! restore.
 //!
 //! Invariant: a setting is applied only to a directory that this restore has created, and one of the root
 //! only to a cluster that was empty. Any other present setting is newer than the backup's, and stays.
@@ -39,9 +40,16 @@ enum Kind {
     Schedule,
     #[display("snapshot settings")]
     Snapshots,
+    #[display("users and groups")]
+    People,
 }
 
 impl Kind {
+    /// Whether only the backup of an entire filesystem has the setting.
+    fn is_global(self) -> bool {
+        matches!(self, Kind::Schedule | Kind::Snapshots | Kind::People)
+    }
+
     /// Whether the setting must wait until its directory is complete and committed. A repetition would skip
     /// an excluded directory, and a client with a token would start to work in half a tree.
     fn is_late(self) -> bool {
@@ -106,8 +114,7 @@ impl<'a> Settings<'a> {
         let present = values_of(&cluster.present.settings);
         for key in BTreeSet::from_iter(saved.keys().chain(present.keys())) {
             let (kind, path) = key;
-            // Only the backup of an entire filesystem has the global settings.
-            let is_unknown = matches!(kind, Kind::Schedule | Kind::Snapshots) && !saved.contains_key(key);
+            let is_unknown = kind.is_global() && !saved.contains_key(key);
             if is_unknown || plan.directory(path).is_none_or(|own| own.state == Done(Skipped)) {
                 continue;
             }
@@ -200,8 +207,18 @@ impl<'a> Settings<'a> {
                         shown(path)
                     );
                 }
+                if key.0 == Kind::People {
+                    complain!(
+                        "the users have no passwords yet; `quorumfs user password NAME` prints a link for each"
+                    );
+                }
             }
-            Err(error) if matches!(error_code(&error), Some("public_access_blocked" | "name_in_use")) => {
+            Err(error)
+                if matches!(
+                    error_code(&error),
+                    Some("public_access_blocked" | "name_in_use" | "id_in_use")
+                ) =>
+            {
                 self.keep(key, Some(value), None)
             }
             Err(error) => self.fail(key, inode, &error),
@@ -222,6 +239,7 @@ impl<'a> Settings<'a> {
             Kind::Public => self.node.send(&Method::PUT, &url("public-buckets")),
             Kind::Schedule => self.node.put("/snapshot-schedule", value),
             Kind::Snapshots => self.node.put("/snapshot-settings", value),
+            Kind::People => self.node.put("/restores/people", value),
             Kind::MountTokens => {
                 let original = value.as_u64().unwrap_or_default();
                 let body = RestoredDirectory {
@@ -258,7 +276,7 @@ fn saved_in(plan: &Plan) -> Option<BTreeMap<Key, Value>> {
     let is_everything = source.top.is_empty() && target.to.is_empty();
     let mut saved = values_of(source.settings.as_ref()?);
     saved.retain(|(kind, path), _| {
-        (is_everything || !matches!(kind, Kind::Schedule | Kind::Snapshots))
+        (is_everything || !kind.is_global())
             && rest_of(path, &source.top).is_some()
             && emptied.iter().all(|top| rest_of(path, top).is_none())
     });
@@ -283,6 +301,7 @@ fn values_of(settings: &SavedSettings) -> BTreeMap<Key, Value> {
     let global = [
         (Kind::Schedule, json!(settings.schedule)),
         (Kind::Snapshots, json!(settings.snapshots)),
+        (Kind::People, json!(settings.people)),
     ];
     for (kind, value) in global.into_iter().filter(|(_, value)| !value.is_null()) {
         values.insert((kind, Vec::new()), value);
@@ -331,6 +350,12 @@ fn tokens_without_directory(node: &Node) -> anyhow::Result<Vec<TokenView>> {
 fn described(value: Option<&Value>) -> String {
     match value {
         None => "off".into(),
+        Some(people) if let Some(users) = people["users"].as_array() => {
+            let all = users
+                .iter()
+                .chain(people["groups"].as_array().into_iter().flatten());
+            printable(&Vec::from_iter(all.filter_map(|one| one["name"].as_str())).join(" "))
+        }
         Some(Value::Object(fields)) => {
             let given = fields.iter().filter(|(_, value)| !value.is_null());
             Vec::from_iter(given.map(|(name, value)| format!("{name}={value}"))).join(" ")

@@ -6,7 +6,8 @@ use clap::{Arg, ArgMatches, Command};
 /// The commands that read what every node knows. Every list here is separated by commas.
 const READING: &str = "status,top,ls,du,get,history,members,layout,layout wait,quota list,quota get,public,\
     public list,machines,machines list,mounts,mounts list,token list,tls status,tls list,snapshot,snapshot list,\
-    snapshot show,snapshot space,snapshot exclusions,backup,backup list,debug bundle,webhook,webhook show";
+    snapshot show,snapshot space,snapshot exclusions,backup,backup list,debug bundle,webhook,webhook show,user,\
+    user list,user export,group,group list";
 /// The commands that only read if they are given no more than one of [`SHOWING`].
 const SETTING: &str = "settings,snapshot settings,snapshot schedule,invite,audit";
 const SHOWING: [&str; 2] = ["list", "last"];
@@ -22,7 +23,7 @@ const IGNORED: [(&str, &str); 7] = [
     ),
     (
         "json",
-        "volume access,volume-plugin,tls init,tls node,tls mount,tls admin",
+        "user export,volume access,volume-plugin,tls init,tls node,tls mount,tls admin",
     ),
     ("days,renew,dir", "tls status,tls list,tls rotate,tls revoke"),
     ("days,renew", "tls init,tls adopt"),

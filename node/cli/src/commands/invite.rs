@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use clap::Args;
+use clap::{ArgGroup, Args};
+use itertools::Itertools as _;
 use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
 use quorumfs_api::identities::{
     AuthorityView, InvitationRequest, InvitationView, InvitedNode, NewInvitation,
@@ -23,7 +24,7 @@ use quorumfs_local::invitation::{Credentials, NodeString, WORKER_PREFIX};
 use quorumfs_local::output::{complain, print, print_json, say, text_table};
 use quorumfs_local::settings::CA_DIRECTORY;
 use quorumfs_local::system;
-use quorumfs_runtime::invitation::Invitation;
+use quorumfs_runtime::invitation::{Invitation, UserInvitation};
 use rcgen::KeyPair;
 use serde_json::json;
 
@@ -34,7 +35,7 @@ use crate::setup::local_node::{self, query};
 use crate::setup::service::Service;
 use crate::setup::settings_file::SettingsFile;
 use crate::setup::{redeem, worker};
-use crate::values::link_seconds;
+use crate::values::{account_name, link_seconds};
 
 const SLOT_MAX: u16 = 255;
 /// Maximum length of each list of addresses in an invitation. A terminal accepts lines of only 4,095 bytes.
@@ -44,8 +45,10 @@ const ADDRESSES_MAX: usize = 8;
 const SECONDS_MAX: u64 = 365 * 86_400;
 
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("client").args(["mount", "user"]).multiple(true))]
 pub struct InviteArgs {
-    /// The name or IP address by which others reach the new node. With --mount or --volumes, any label.
+    /// The name or IP address by which others reach the new node. With --user, --mount or --volumes, any
+    /// label.
     #[arg(value_name = "HOST", required_unless_present_any = ["list", "revoke"])]
     pub name: Option<String>,
     /// Time within which the invitation must be used, such as 30m, 12h or 7d [default: 1d].
@@ -74,17 +77,21 @@ pub struct InviteArgs {
     /// Invite a machine that mounts the filesystem.
     #[arg(long)]
     pub mount: bool,
+    /// Invite a machine of this user. It mounts the home and the team folders, until the user loses them.
+    #[arg(long, value_name = "NAME", value_parser = account_name)]
+    #[arg(conflicts_with_all = ["owner", "long", "volumes", "witness", "ca_dir", "list", "revoke"])]
+    pub user: Option<String>,
     /// Confine the mount to this directory. For a mount that may write, it is created if necessary.
-    #[arg(long, requires = "mount", conflicts_with_all = ["witness", "ca_dir"])]
+    #[arg(long, requires = "client", conflicts_with_all = ["witness", "ca_dir"])]
     pub directory: Option<String>,
     /// What the mount may do [default: write].
-    #[arg(long, requires = "mount", conflicts_with_all = ["witness", "ca_dir"], value_parser = ["read", "write"])]
+    #[arg(long, requires = "client", conflicts_with_all = ["witness", "ca_dir"], value_parser = ["read", "write"])]
     pub scope: Option<String>,
     /// The owner of everything that the mount creates.
     #[arg(long, requires = "mount", conflicts_with_all = ["witness", "ca_dir"], value_name = "UID:GID")]
     pub owner: Option<String>,
     /// Number of days until the mount's token expires. By default, it never expires.
-    #[arg(long, requires = "mount", conflicts_with_all = ["witness", "ca_dir"], value_name = "DAYS")]
+    #[arg(long, requires = "client", conflicts_with_all = ["witness", "ca_dir"], value_name = "DAYS")]
     pub valid_days: Option<u32>,
 }
 
@@ -134,7 +141,7 @@ pub fn run(connection: &Connection, wanted: &InviteArgs, json: bool) -> anyhow::
     } else {
         wanted.seconds.map_or(Form::Short, Form::Expiring)
     };
-    let (invitation, command) = if wanted.mount {
+    let (invitation, command) = if wanted.mount || wanted.user.is_some() {
         (
             mount(&Node::of(connection)?, name, wanted, form)?,
             "quorumfs join DIRECTORY",
@@ -169,9 +176,14 @@ pub fn run(connection: &Connection, wanted: &InviteArgs, json: bool) -> anyhow::
 pub fn caution(invitation: &str, form: Form) -> &'static str {
     match form {
         Form::Expiring(_) => "It works once. Keep it secret.",
-        _ if [Invitation::PREFIX, Invitation::WORKER_PREFIX, WORKER_PREFIX]
-            .iter()
-            .any(|prefix| invitation.starts_with(prefix)) =>
+        _ if [
+            Invitation::PREFIX,
+            UserInvitation::PREFIX,
+            Invitation::WORKER_PREFIX,
+            WORKER_PREFIX,
+        ]
+        .iter()
+        .any(|prefix| invitation.starts_with(prefix)) =>
         {
             "It works once, within a day. Keep it secret."
         }
@@ -221,8 +233,13 @@ fn revoke(node: &Node, which: &str) -> anyhow::Result<()> {
                 .filter(|view| view.id == which || view.state == state),
         )
     };
+    // A user's invitation has a record for each folder.
+    let is_one =
+        |views: &[&&InvitationView]| views.iter().map(|view| &view.created).all_equal_value().is_ok();
     match (&best("open")[..], &best("expired")[..], &named[..]) {
-        ([view], ..) | ([], [view], _) => node.delete(&format!("/invitations/{}", view.id)),
+        (views, ..) | ([], views, _) if is_one(views) => {
+            (views.iter()).try_for_each(|view| node.delete(&format!("/invitations/{}", view.id)))
+        }
         ([], ..) if !workers.is_empty() => Ok(()),
         (.., []) => bail!("no invitation has this ID or name; `quorumfs invite --list` shows them"),
         ([], [], _) => bail!(
@@ -256,6 +273,11 @@ fn create(node: &Node, mut request: InvitationRequest, form: Form) -> anyhow::Re
         }
         Err(_) => "give the cluster the key of its CA with `quorumfs tls adopt`",
     };
+    if let Some(user) = request.mount.and_then(|token| token.user) {
+        bail!(
+            "{remedy}, or create a token for each folder with `quorumfs token create NAME --mount --user {user}`"
+        );
+    }
     match form {
         // The long invitation of a worker also expires after a day.
         Form::Short if request.volumes.is_some() => {}
@@ -292,7 +314,7 @@ fn mount(node: &Node, name: &str, wanted: &InviteArgs, mut form: Form) -> anyhow
     let confined = tokens
         .iter()
         .find(|token| token.mount && token.name == name && !token.directory.is_empty());
-    if let (Some(earlier), None) = (confined, &wanted.directory) {
+    if let (Some(earlier), None, None) = (confined, &wanted.directory, &wanted.user) {
         complain!(
             "an earlier token of this name is confined to /{}, but without --directory the new one reaches all files",
             earlier.directory
@@ -305,6 +327,7 @@ fn mount(node: &Node, name: &str, wanted: &InviteArgs, mut form: Form) -> anyhow
         days: wanted.valid_days,
         mount: true,
         owner: wanted.owner.clone(),
+        user: wanted.user.clone(),
         s3: false,
     };
     let mut invite = || {
@@ -328,7 +351,9 @@ fn mount(node: &Node, name: &str, wanted: &InviteArgs, mut form: Form) -> anyhow
         Ok(decode::<NewToken>(&tokens::create(node, &request())?)?.token)
     };
     match (invite(), &wanted.directory) {
-        (Err(error), Some(directory)) if scope == Scope::Write && has_error_code(&error, "not_found") => {
+        (Err(error), Some(directory))
+            if scope == Scope::Write && wanted.user.is_none() && has_error_code(&error, "not_found") =>
+        {
             make_directory(node, directory.trim_matches('/'), wanted.owner.as_deref())?;
             invite()
         }

@@ -15,7 +15,7 @@ use quorumfs_api::membership::{LayoutView, MembershipView, check_spelling};
 use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::{Connection, Node};
 use quorumfs_local::invitation::{self, NodeString, Pasted};
-use quorumfs_local::output::{print_result, say};
+use quorumfs_local::output::{complain, print_result, say};
 use quorumfs_local::settings::{DEFAULT_FILE, Settings};
 use quorumfs_local::{paste, system};
 use quorumfs_runtime::Retry;
@@ -34,7 +34,7 @@ const VOTES_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// Where to mount the filesystem, if the invitation is for a mount.
+    /// Where to mount the filesystem, if the invitation is for a mount. A user's folders are mounted below it.
     #[arg(conflicts_with_all = ["http_port", "s3_port", "zone"])]
     pub directory: Option<String>,
     /// Honour setuid and setgid bits in the mount. Any client that can write to it can then become root on
@@ -95,6 +95,17 @@ pub fn run(connection: &Connection, wanted: &JoinArgs, json: bool) -> anyhow::Re
             if wanted.dev { "dev" } else { "nodev" },
         ];
         flags.extend(owner.as_deref());
+        if let Pasted::User(invitation) = &invitation {
+            if owner.is_none() {
+                complain!(
+                    "only root can use the folders, unless a local user has the same ID; name one with --user"
+                );
+            }
+            let directories = mount::set_up_all(invitation, directory, &flags)?;
+            let text = format!("Mounted, now and at boot: {}", directories.join(", "));
+            print_result(json, json!({"directories": directories}), &text);
+            return Ok(());
+        }
         let directory = mount::set_up(&invitation, directory, &flags)?;
         let text = format!("{directory} is mounted, and /etc/fstab mounts it at boot.");
         print_result(json, json!({"directory": directory}), &text);

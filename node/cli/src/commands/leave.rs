@@ -139,6 +139,15 @@ fn leave_mount(directory: &Path) -> anyhow::Result<String> {
             "{FSTAB} has no line from `quorumfs join` for {}; nothing was changed",
             path.display()
         );
+        let below = JoinedMount::all()
+            .into_iter()
+            .find(|mount| mount.directory.starts_with(&path));
+        if let Some(below) = below {
+            bail!(
+                "{text}. Name each mount below it, as in `quorumfs leave {}`",
+                operands([&below.directory])
+            );
+        }
         ensure!(
             !mount_table::read()?.iter().any(is_around),
             "{text}. Name the mount point, or use `umount`"

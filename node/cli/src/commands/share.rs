@@ -1,6 +1,9 @@
 //! `quorumfs share`: creates a share link. Only the link goes to standard output, so that scripts can use it.
 
-use anyhow::ensure;
+use std::io::IsTerminal as _;
+
+use anyhow::{Context as _, ensure};
+use bytesize::ByteSize;
 use clap::Args;
 use quorumfs_api::access::{NewShare, ShareRequest};
 use quorumfs_api_client::{Node, encoded, present};
@@ -11,7 +14,8 @@ use crate::values::link_seconds;
 
 #[derive(Debug, Args)]
 pub struct ShareArgs {
-    /// File or directory, from the root of the filesystem. A directory is downloaded as a tar archive.
+    /// File or directory, from the root of the filesystem. For a directory, a browser gets a page, and
+    /// other programs a tar archive.
     pub path: String,
     /// Time until the link expires, such as 30m, 12h, 7d, 4w or 1y.
     #[arg(long = "expires", value_name = "DURATION", default_value = "7d", value_parser = link_seconds)]
@@ -20,6 +24,26 @@ pub struct ShareArgs {
     /// when it is replaced or deleted.
     #[arg(long)]
     pub follow: bool,
+    /// Let visitors upload this much in all, such as 10GiB. They cannot list, read or replace any file.
+    #[arg(long, value_name = "SIZE")]
+    pub upload: Option<ByteSize>,
+    /// Read a password from standard input, which visitors must enter too.
+    #[arg(long)]
+    pub password: bool,
+}
+
+fn read_password() -> anyhow::Result<String> {
+    if std::io::stdin().is_terminal() {
+        complain!("type the link's password, of at least 8 characters");
+    }
+    let line = std::io::stdin()
+        .lines()
+        .next()
+        .context("standard input has no password")?;
+    Ok(line
+        .context("cannot read the password")?
+        .trim_start_matches('\u{feff}')
+        .to_string())
 }
 
 pub fn run(node: &Node, wanted: &ShareArgs, json: bool) -> anyhow::Result<()> {
@@ -31,6 +55,8 @@ pub fn run(node: &Node, wanted: &ShareArgs, json: bool) -> anyhow::Result<()> {
     let request = ShareRequest {
         seconds: Some(wanted.seconds),
         follow: wanted.follow,
+        password: wanted.password.then(read_password).transpose()?,
+        upload_bytes: wanted.upload.map(|size| size.as_u64()),
     };
     present(&node.post(&route, &request)?, json, |made: NewShare| {
         say!("{}", made.url);

@@ -254,7 +254,9 @@ fn agree(wanted: &StolenArgs, plan: &Plan, is_new: bool, successor: Option<Strin
             .map(|slot| format!("remove node {slot}, and rebuild its data on the others")),
     );
     if plan.has_authority && is_new {
-        steps.push("replace all S3 keys and end all share links at once, if the nodes use TLS".into());
+        steps.push(
+            "replace all S3 keys and end all share links and passwords at once, if the nodes use TLS".into(),
+        );
         steps.push(
             "replace the CA if the nodes hold its key; HTTP and S3 clients then need the new ca.pem".into(),
         );
@@ -397,6 +399,9 @@ fn report(plan: &Plan, failures: &[String], left: &[String], to_check: &[String]
             "`quorumfs token s3 ID` prints new S3 keys, and HTTP and S3 clients need the current ca.pem. {}",
             rotation::DISTRUST
         );
+    }
+    if plan.has_authority {
+        say!("All passwords have ended: `quorumfs user password NAME` prints a link for each user.");
     }
     section("The machine may still have access:", failures);
     section("Left to do:", left);

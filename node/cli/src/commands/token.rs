@@ -9,10 +9,11 @@ use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
 use quorumfs_api_client::tokens::create;
 use quorumfs_api_client::{Node, decode, encoded, present};
 use quorumfs_local::local_time::shown;
-use quorumfs_local::output::{print, printable, say, text_table};
+use quorumfs_local::output::{print, printable, say, size, text_table};
 use reqwest::Method;
 
 use crate::credentials::{self, access, owner_suffix, reach};
+use crate::values::{account_name, to_minutes};
 
 #[derive(Debug, Subcommand)]
 pub enum TokenAction {
@@ -38,9 +39,13 @@ pub enum TokenAction {
         /// unless the scope is admin.
         #[arg(long, value_name = "UID:GID")]
         owner: Option<String>,
+        /// Give the token to this user. It has the user's permissions in the home and the team folders, and
+        /// ends with the user.
+        #[arg(long, value_name = "NAME", conflicts_with = "owner", value_parser = account_name)]
+        user: Option<String>,
         /// Restrict the token to this directory tree, which is created if necessary; `/` for all files.
-        /// Without this, --owner or the scope admin, an API token reaches only the top-level directories that
-        /// it creates.
+        /// Without this, --user, --owner or the scope admin, an API token reaches only the top-level
+        /// directories that it creates.
         #[arg(long)]
         directory: Option<String>,
         /// Number of days until the token expires. By default, it never expires.
@@ -56,7 +61,7 @@ pub enum TokenAction {
         #[arg(long, value_enum, default_value = "env")]
         format: S3Format,
     },
-    /// List all tokens and share links, without their secrets.
+    /// List all tokens, passwords and share links, without their secrets.
     List,
     /// Add a top-level directory to a token that reaches only its own.
     Grant {
@@ -104,23 +109,29 @@ pub enum S3Format {
     Rclone,
 }
 
-/// Returns the last column of the list. Mount tokens add no column, because scripts may rely on the
-/// positions.
+/// Returns the last column of the list. It has all that came after the others, because scripts may rely on
+/// their positions.
 fn label(token: &TokenView) -> String {
-    if !token.mount {
-        return match &token.owner {
-            Some(owner) => format!("{} (as {owner})", token.name),
-            None if token.invited => format!("{} (not joined yet)", token.name),
-            None => token.name.clone(),
-        };
-    }
-    let state = match (token.missing, token.ready) {
-        (true, _) => ", directory deleted",
-        (false, false) => ", not ready yet",
-        (false, true) if token.invited => ", not joined yet",
-        (false, true) => "",
+    let state = match token.mount {
+        _ if token.missing => Some("directory deleted"),
+        true if !token.ready => Some("not ready yet"),
+        _ => token.invited.then_some("not joined yet"),
     };
-    format!("{} (mount{}{state})", token.name, owner_suffix(token))
+    let role = format!(
+        "{}{}",
+        if token.mount { "mount" } else { "" },
+        owner_suffix(token)
+    );
+    let notes = [
+        Some(role.trim_start().to_string()).filter(|role| !role.is_empty()),
+        state.map(String::from),
+        (token.upload_bytes_left).map(|bytes| format!("accepts {} more", size(bytes))),
+        (token.last_use.as_deref()).map(|time| format!("used {}", to_minutes(Some(time)))),
+    ];
+    match notes.iter().flatten().join(", ") {
+        notes if notes.is_empty() => token.name.clone(),
+        notes => format!("{} ({notes})", token.name),
+    }
 }
 
 pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> {
@@ -135,6 +146,7 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
             s3,
             link,
             owner,
+            user,
         } => {
             let scope = match scope {
                 Some(ScopeArg::Admin) => Scope::Admin,
@@ -143,8 +155,8 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
                 Some(ScopeArg::Read) | None => Scope::Read,
             };
             ensure!(
-                !link || directory.is_some() || owner.is_some() || scope == Scope::Admin,
-                "a login link needs files to show: add --directory (`/` for all), --owner or --scope admin"
+                !link || directory.is_some() || owner.is_some() || user.is_some() || scope == Scope::Admin,
+                "a login link needs files to show: add --directory (`/` for all), --user, --owner or --scope admin"
             );
             let wanted = TokenRequest {
                 name: name.clone(),
@@ -153,6 +165,7 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
                 days: *days,
                 mount: *mount,
                 owner: owner.clone(),
+                user: user.clone(),
                 s3: s3.is_some(),
             };
             let made = create(node, &wanted)?;
@@ -240,12 +253,10 @@ fn url_of(node: &Node, name: &str) -> anyhow::Result<String> {
 
 fn list(tokens: Vec<TokenView>) {
     let rows = tokens.iter().map(|token| {
-        // Truncate the RFC 3339 timestamp to minutes.
-        let ends = token.expires.as_deref().and_then(|time| time.get(..16));
         [
             token.id.clone(),
             token.scope.clone(),
-            ends.unwrap_or("never").into(),
+            to_minutes(token.expires.as_deref()),
             reach(token),
             label(token),
         ]

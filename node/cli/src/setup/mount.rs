@@ -11,10 +11,11 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use quorumfs_client::TokenFile;
 use quorumfs_local::invitation::Pasted;
-use quorumfs_local::joined_mounts::{FSTAB, TOKENS, identity_file, resolved};
+use quorumfs_local::joined_mounts::{FSTAB, JoinedMount, TOKENS, identity_file, resolved};
 use quorumfs_local::progress::in_background;
 use quorumfs_local::system::{self, systemctl};
 use quorumfs_local::updatedb;
+use quorumfs_runtime::invitation::UserInvitation;
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::mount_table;
 
@@ -113,6 +114,29 @@ pub fn set_up(invitation: &Pasted, directory: &str, flags: &[&str]) -> anyhow::R
     finish()
 }
 
+/// Mounts each folder of a user below `directory`, and returns their absolute paths. A folder that an earlier
+/// invitation has mounted there stays as it is, as long as it works.
+pub fn set_up_all(
+    invitation: &UserInvitation,
+    directory: &str,
+    flags: &[&str],
+) -> anyhow::Result<Vec<String>> {
+    let top = resolved(&std::path::absolute(directory)?)?;
+    let set_up_one = |name: &String| {
+        let path = top.join(name);
+        let text = path.to_string_lossy().into_owned();
+        if JoinedMount::all().iter().any(|mount| mount.directory == path)
+            && mount_table::topmost(&mount_table::read()?, &path).is_some()
+        {
+            let stale =
+                || format!("the mount at {text} does not work; run `quorumfs leave` for it, and repeat this");
+            return check_usable(&path).with_context(stale).map(|()| text.clone());
+        }
+        set_up(&Pasted::Short(invitation.of_folder(name)), &text, flags)
+    };
+    invitation.folders.iter().map(set_up_one).collect()
+}
+
 /// Returns the mount string for `invitation`. An installed one comes first, because mounts keep its CA up to
 /// date.
 fn mount_string(invitation: &Pasted) -> anyhow::Result<MountString> {
@@ -143,7 +167,7 @@ fn is_from(string: &MountString, invitation: &Pasted) -> bool {
     match invitation {
         Pasted::Short(short) => TokenFile::is_from(string, short),
         Pasted::Mount(long) => long.token == string.token,
-        Pasted::Node(_) | Pasted::Worker(_) => false,
+        Pasted::Node(_) | Pasted::User(_) | Pasted::Worker(_) => false,
     }
 }
 

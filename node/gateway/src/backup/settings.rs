@@ -56,6 +56,7 @@ pub(super) async fn settings_of(
         });
         let details = access.query(Query::snapshot_details()).await?;
         settings.snapshots = Some(details.settings.into());
+        settings.people = Some(facts.people.clone()).filter(|people| *people != Default::default());
     }
     Ok(settings)
 }

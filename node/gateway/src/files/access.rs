@@ -11,6 +11,7 @@
 mod changes;
 mod check;
 mod decision;
+mod reach;
 mod reads;
 mod trees;
 

@@ -1,9 +1,10 @@
-//! The directories of tokens, and the checks that the daemon's own routes need from the gateway.
+//! The directories of tokens, users and groups, and the checks that the daemon's own routes need from the gateway.
 
-use quorumfs_proto::command::{NewKind, Target};
+use quorumfs_proto::command::{AttributeChanges, NewKind, Target, XattrMode};
 use quorumfs_proto::permissions::LIST;
+use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::scope::Owner;
-use quorumfs_proto::{Attributes, Name};
+use quorumfs_proto::{Acl, AclKind, Attributes, Name, Operation};
 
 use super::Gateway;
 use super::access::{ATTEMPTS_MAX, Access, CLOSED_MODE, Caller, changed_each_time, marking, unless_outdated};
@@ -24,6 +25,78 @@ impl Gateway {
     pub async fn provide_directory(&self, path: &[Name], owner: Option<Owner>) -> Result<bool, ApiError> {
         let access = self.access(Rights::unchecked(&[])).await?;
         Ok(provide(access, path, owner).await?.1)
+    }
+
+    /// Returns the directory at `path`, if there is one.
+    ///
+    /// # Errors
+    /// 503 if the cluster is unavailable.
+    pub async fn find_directory(&self, path: &[Name]) -> Result<Option<Attributes>, ApiError> {
+        self.access(Rights::unchecked(&[]))
+            .await?
+            .find_directory(path)
+            .await
+    }
+
+    /// Makes the directory at `path` the home of `owner`, and creates it if necessary. One with entries is
+    /// only closed to "other" users.
+    ///
+    /// # Errors
+    /// As for [`Gateway::provide_directory`].
+    pub async fn provide_home(
+        &self,
+        path: &[Name],
+        owner: Owner,
+        quota: Option<u64>,
+    ) -> Result<(), ApiError> {
+        let access = self.access(Rights::unchecked(&[])).await?;
+        let (home, _) = provide(access.clone(), path, Some(owner)).await?;
+        let changes = match home.size {
+            0 => AttributeChanges {
+                mode: Some(0o700),
+                uid: Some(owner.uid),
+                gid: Some(owner.gid),
+                ..AttributeChanges::default()
+            },
+            _ => AttributeChanges {
+                mode: Some(home.mode & !0o007),
+                ..AttributeChanges::default()
+            },
+        };
+        prepare(&access, &home, changes, Vec::new(), quota).await
+    }
+
+    /// Makes the directory at `path` the folder of the group `gid`, and creates it if necessary. New entries
+    /// get that group, and a default ACL lets it change them, whatever their creator's umask.
+    ///
+    /// # Errors
+    /// As for [`Gateway::provide_directory`].
+    pub async fn provide_team_folder(
+        &self,
+        path: &[Name],
+        gid: u32,
+        quota: Option<u64>,
+    ) -> Result<(), ApiError> {
+        let access = self.access(Rights::unchecked(&[])).await?;
+        let (folder, _) = provide(access.clone(), path, Some(Owner { uid: 0, gid })).await?;
+        let present = access.xattrs_to_keep(&folder).await?;
+        let mut acls = Vec::new();
+        for kind in [AclKind::Access, AclKind::Default] {
+            let value = present.iter().find(|(name, _)| *name == kind.name());
+            let acl = value.map(|(_, value)| Acl::decode(value)).transpose()?;
+            acls.push(Operation::SetXattr {
+                inode: Target::Inode(folder.inode),
+                name: kind.name(),
+                value: Acl::for_team(acl.flatten(), gid).encode(),
+                mode: XattrMode::Set,
+            });
+        }
+        let changes = AttributeChanges {
+            mode: Some((folder.mode | 0o2070) & !0o007),
+            gid: Some(gid),
+            ..AttributeChanges::default()
+        };
+        prepare(&access, &folder, changes, acls, quota).await
     }
 
     /// Makes the top-level directory `name` one of the own directories of `token`, and creates it if
@@ -48,7 +121,7 @@ impl Gateway {
         if !rights.is_restricted() {
             return Ok(());
         }
-        if path.len() < rights.top_depth() {
+        if path.len() < rights.top_depth(path) {
             return Err(ErrorCode::NotPermitted
                 .because("the token reaches only its own directories")
                 .hint("name one of them"));
@@ -67,13 +140,35 @@ impl Gateway {
     /// # Errors
     /// 503 if the cluster is unavailable.
     pub async fn is_listable(&self, rights: Rights, depth: usize, path: &[Name]) -> Result<bool, ApiError> {
+        let is_reached = rights.top_depth(path) <= path.len();
         let access = self.access(rights).await?;
-        Ok(access.would_list(depth, path).await?
+        Ok(is_reached
+            && access.would_list(depth, path).await?
             && match access.find_directory(path).await? {
                 Some(found) => access.may(&found, LIST).await?,
                 None => false,
             })
     }
+}
+
+/// Applies `changes` and then `rest` to `directory`, and limits its size to `quota` bytes.
+async fn prepare(
+    access: &Access,
+    directory: &Attributes,
+    changes: AttributeChanges,
+    mut rest: Vec<Operation>,
+    quota: Option<u64>,
+) -> Result<(), ApiError> {
+    let inode = Target::Inode(directory.inode);
+    rest.insert(0, Operation::SetAttributes { inode, changes });
+    access.apply(rest).await?;
+    if quota.is_some() {
+        let present = access.quota(directory.inode).await.ok();
+        let inodes = present.and_then(|present| present.limits.inodes);
+        let limits = QuotaLimits { bytes: quota, inodes };
+        access.set_quota(directory.inode, Some(limits)).await?;
+    }
+    Ok(())
 }
 
 /// Returns the directory at `path`, and whether it is new.

@@ -59,7 +59,7 @@ use store::Stored;
 use upload_turns::UploadTurns;
 
 pub use access::{MountCertificate, Unprivileged};
-pub use rights::{Actor, Rights};
+pub use rights::{Actor, Reach, Rights};
 
 /// Default time for which a request waits for a quorum.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -112,6 +112,8 @@ pub struct BackupFacts {
     pub quotas: Vec<(Vec<Name>, QuotaLimits)>,
     /// The paths of all public buckets.
     pub public_buckets: Vec<Vec<Name>>,
+    /// The users and groups.
+    pub people: quorumfs_api::people::SavedPeople,
     /// The paths of the restores from backups, each with the snapshots in which it is unfinished.
     pub restores: Vec<(
         Vec<Name>,

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use quorumfs_proto::permissions::{Owner, Reader};
+use quorumfs_proto::permissions::{Owner, Reader, User};
 use quorumfs_proto::{Name, Timestamp};
 
 /// The rights of a request.
@@ -16,6 +16,9 @@ pub struct Rights {
     pub home: Arc<[Name]>,
     /// The ID of the token, if that reaches only the top-level directories that are its own.
     pub limited_to: Option<u64>,
+    /// The folders of the user to whom the credential belongs, if it belongs to one. The client reaches
+    /// nothing else, and needs the user's permissions from these on, also above `home`.
+    pub reach: Option<Reach>,
     /// Whose permissions apply.
     pub actor: Actor,
     /// The owner of the entries that the client creates. By default, they belong to the owner of their
@@ -25,13 +28,30 @@ pub struct Rights {
     pub horizon: Option<Timestamp>,
 }
 
+/// The paths of a user's home and team folders.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reach(pub Arc<[Vec<Name>]>);
+
+impl Reach {
+    /// Returns the depth of the outermost folder that contains `path`, or is `path`.
+    pub fn depth_of(&self, path: &[Name]) -> Option<usize> {
+        let around = self.0.iter().filter(|folder| path.starts_with(folder));
+        around.map(Vec::len).min()
+    }
+
+    /// Whether one of the folders is in the tree at `path`.
+    pub(crate) fn is_below(&self, path: &[Name]) -> bool {
+        self.0.iter().any(|folder| folder.starts_with(path))
+    }
+}
+
 /// The identity against which modes and ACLs are checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Actor {
     /// None: an administrator, or a service to which one has granted its reach.
     Unchecked,
-    /// One user, who is a member of only that group.
-    User(Owner),
+    /// One user.
+    User(User),
     /// People without credentials, who only read.
     Guests {
         /// They get what each of these may read: a user, a member of a group, or with neither ID anybody
@@ -48,6 +68,7 @@ impl Rights {
         Rights {
             home: home.into(),
             limited_to: None,
+            reach: None,
             actor: Actor::Unchecked,
             owner: None,
             horizon: None,
@@ -55,11 +76,16 @@ impl Rights {
     }
 
     /// Returns the user whose permissions apply, unless there is none or there are several.
-    pub fn user(&self) -> Option<Owner> {
-        match self.actor {
+    pub fn user(&self) -> Option<&User> {
+        match &self.actor {
             Actor::User(user) => Some(user),
             Actor::Unchecked | Actor::Guests { .. } => None,
         }
+    }
+
+    /// Returns the folders of a user whose credential names no directory. They are that user's S3 buckets.
+    pub(crate) fn folders(&self) -> Option<&[Vec<Name>]> {
+        Some(&self.reach.as_ref().filter(|_| self.home.is_empty())?.0)
     }
 
     /// Whether some of the live files in [`Rights::home`] may be out of reach.
@@ -71,17 +97,24 @@ impl Rights {
     pub(crate) fn granted_depth(&self) -> usize {
         match self.actor {
             Actor::Guests { granted_depth, .. } => granted_depth,
+            // The user has chosen `home`.
+            Actor::User(_) if self.reach.is_some() => 0,
             Actor::Unchecked | Actor::User(_) => self.home.len(),
         }
     }
 
-    /// Returns the depth of the outermost directory whose snapshots the client may enter.
-    pub(crate) fn top_depth(&self) -> usize {
-        self.home.len().max(self.limited_to.is_some().into())
+    /// Returns the depth of the outermost directory along `path` whose whole tree is within reach, and whose
+    /// snapshots the client may enter. It exceeds that of `path` if there is none.
+    pub fn top_depth(&self, path: &[Name]) -> usize {
+        self.home.len().max(match &self.reach {
+            Some(reach) => reach.depth_of(path).unwrap_or(usize::MAX),
+            None => self.limited_to.is_some().into(),
+        })
     }
 
     /// Whether the client may learn the paths that a request with `other` uses in its directory.
     pub(crate) fn includes(&self, other: &Rights) -> bool {
-        !self.is_restricted() || (&self.actor, self.limited_to) == (&other.actor, other.limited_to)
+        !self.is_restricted()
+            || (&self.actor, self.limited_to, &self.reach) == (&other.actor, other.limited_to, &other.reach)
     }
 }

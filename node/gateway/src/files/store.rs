@@ -260,7 +260,7 @@ impl Upload {
     }
 
     /// Checks the path and returns the target.
-    async fn resolve_target(&self) -> Result<Target, ApiError> {
+    pub(crate) async fn resolve_target(&self) -> Result<Target, ApiError> {
         let (parents, _) = self.path.split();
         let (directory, existing) = tokio::join!(
             locate::locate_directory(&self.access, parents),

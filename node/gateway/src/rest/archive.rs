@@ -70,6 +70,16 @@ pub(crate) struct Options {
     memory: Option<Reservation>,
 }
 
+impl Options {
+    /// Returns the options for a ZIP archive of a whole directory.
+    pub(super) fn zip() -> Options {
+        Options {
+            format: Format::Zip,
+            ..Options::default()
+        }
+    }
+}
+
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Format {
     #[default]

@@ -1,20 +1,23 @@
 //! The format of share links, and the downloads that they permit. The daemon signs and verifies them.
 //!
-//! A link is `GRANT/PATH` for a file, and `GRANT/PATH.tar` for a directory. `GRANT` is the URL-safe Base64 of
+//! A link is `GRANT/PATH` for a file, `GRANT/PATH.tar` for a directory, and `GRANT/` for uploads. `GRANT` is the URL-safe Base64 of
 //! the kind (one byte), the issuer, the expiry time and the ID of the link (eight bytes each, big-endian),
 //! and the signature. A link of release 0.5.0 has no ID, and stays valid until it expires.
 //!
-//! Invariant: a link delivers only what its issuer may read at that moment. Its query is ignored.
+//! Invariant: a link delivers only what its issuer may read at that moment.
+
+mod page;
+mod upload;
 
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quorumfs_proto::key_listing::{UPLOADS_DIRECTORY, is_in_unfinished_upload};
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{Acl, Attributes, FileKind, FsError, InodeNumber, Name};
 
+use self::page::is_shared;
 use super::{archive, download};
 use crate::connections::ClientProgress;
 use crate::files::access::{Access, Caller, if_present, if_visible};
@@ -23,7 +26,10 @@ use crate::files::error::{ApiError, CallError, ErrorCode};
 use crate::files::path::{FilePath, PathError, encode_path, joined};
 use crate::files::{Actor, Gateway, Rights, locate};
 use axum::http::request::Parts;
-use quorumfs_proto::permissions::{LIST, READ, Reader, permits};
+use quorumfs_proto::permissions::{LIST, READ, Reader, SEARCH, WRITE, permits};
+
+pub use self::page::{Part, part_in};
+pub use self::upload::{Inbox, link_is_full};
 
 /// The MAC of a link.
 pub type Signature = [u8; 16];
@@ -40,13 +46,15 @@ pub enum ShareKind {
     File = 0,
     /// A directory, which is served as a tar archive.
     Directory = 1,
+    /// A directory that accepts new files. The link does not contain its path.
+    Upload = 4,
 }
 
 impl ShareKind {
     /// Download tools name their file after the end of the URL.
     fn suffix(self) -> &'static str {
         match self {
-            ShareKind::File => "",
+            ShareKind::File | ShareKind::Upload => "",
             ShareKind::Directory => ".tar",
         }
     }
@@ -73,7 +81,7 @@ pub struct Share {
     pub id: Option<u64>,
     /// The expiry time, in seconds since 1970.
     pub expires_s: i64,
-    /// The path from the root.
+    /// The path from the root; empty for an upload link.
     pub path: Vec<Name>,
 }
 
@@ -104,9 +112,9 @@ impl Share {
         )
     }
 
-    /// Reverses [`Share::link`]. The signature is not verified.
+    /// Reverses [`Share::link`]. The signature is not verified. The name of a file may follow an upload link.
     pub fn parse(link: &str) -> Option<(Share, Signature)> {
-        let (grant, path) = link.split_once('/')?;
+        let (grant, path) = link.split_once('/').unwrap_or((link, ""));
         let grant = URL_SAFE_NO_PAD.decode(grant).ok()?;
         let (kind, rest) = grant.split_first()?;
         let (issuer, rest) = rest.split_first_chunk()?;
@@ -116,14 +124,21 @@ impl Share {
             let (bytes, rest) = signature.split_first_chunk()?;
             (id, signature) = (Some(u64::from_be_bytes(*bytes)), rest);
         }
-        let kind = *[ShareKind::File, ShareKind::Directory].get(usize::from(kind & !HAS_ID))?;
-        let path = FilePath::from_url(path.strip_suffix(kind.suffix())?).ok()?;
+        let kinds = [ShareKind::File, ShareKind::Directory, ShareKind::Upload];
+        let kind = kinds.into_iter().find(|known| *known as u8 == kind & !HAS_ID)?;
+        let path = match kind {
+            ShareKind::Upload => Vec::new(),
+            _ => FilePath::from_url(path.strip_suffix(kind.suffix())?)
+                .ok()?
+                .names()
+                .to_vec(),
+        };
         let share = Share {
             kind,
             issuer: u64::from_be_bytes(*issuer),
             id,
             expires_s: i64::from_be_bytes(*expires_s),
-            path: path.names().to_vec(),
+            path,
         };
         Some((share, signature.try_into().ok()?))
     }
@@ -136,21 +151,20 @@ pub fn invalid_link() -> ApiError {
         .hint("check that all of it was copied, or ask its sender for a new one")
 }
 
-/// Whether an entry of an archive is outside the unfinished S3 uploads. S3 hides those, so their owner would
-/// not know that a link to the bucket includes them. `tar` creates their parent by itself if it also has
-/// other files.
-fn is_shared(path: &[u8], kind: FileKind) -> bool {
-    let is_parent = path.rsplit(|byte| *byte == b'/').next() == Some(UPLOADS_DIRECTORY.as_bytes());
-    !(is_in_unfinished_upload(path) || (is_parent && kind == FileKind::Directory))
-}
-
 impl Gateway {
-    /// Returns the type and the inode of `path`, for a client with `rights` that wants to share it.
+    /// Returns the type and the inode of `path`, for a client with `rights` that wants to share it, or to
+    /// let others upload into it.
     ///
     /// # Errors
     /// 400 for the root and for `.snapshots`, 404 if the path does not exist, and 409 if it is neither a file
     /// nor a directory.
-    pub async fn find_shared(&self, path: &[Name], rights: Rights) -> Result<(ShareKind, Shared), ApiError> {
+    pub async fn find_shared(
+        &self,
+        path: &[Name],
+        rights: Rights,
+        is_for_uploads: bool,
+    ) -> Result<(ShareKind, Shared), ApiError> {
+        let is_reached = rights.top_depth(path) <= path.len();
         let path = FilePath::from_names(path.to_vec()).ok_or(PathError::Empty)?;
         let access = Caller::internal(&self.0, rights).access().await?;
         let found = locate::find_entry(&access, &path).await?;
@@ -160,7 +174,24 @@ impl Gateway {
                 .because(message)
                 .hint("name a file or a directory in one snapshot, such as docs/.snapshots/NAME"));
         }
+        if !is_reached {
+            return Err(access.denial().into());
+        }
         let inode = Some(found.inode);
+        if is_for_uploads {
+            if found.kind != FileKind::Directory || found.inode.is_past() {
+                return Err(ErrorCode::NotADirectory
+                    .because("an upload link needs a directory outside the snapshots"));
+            }
+            access.require(&found, WRITE | SEARCH).await?;
+            return Ok((
+                ShareKind::Upload,
+                Shared {
+                    inode,
+                    readers: Vec::new(),
+                },
+            ));
+        }
         if found.kind == FileKind::Directory {
             access.require(&found, LIST).await?;
             let readers = readers_of(&access, &found).await?;
@@ -177,7 +208,7 @@ impl Gateway {
         ))
     }
 
-    /// Serves a verified link whose issuer has `rights`.
+    /// Serves `part` of a verified link whose issuer has `rights`.
     ///
     /// # Errors
     /// Those of a download, without details about other files or the cluster.
@@ -186,6 +217,7 @@ impl Gateway {
         share: Share,
         shared: Shared,
         rights: Rights,
+        part: (Part, Vec<Name>),
         request: Request,
     ) -> Result<Response, ApiError> {
         let (head, _) = request.into_parts();
@@ -194,7 +226,7 @@ impl Gateway {
             progress: ClientProgress::of(&head, self.0.node.timeouts),
             rights,
         };
-        let served = serve(caller, share, shared, head).await;
+        let served = serve(caller, share, shared, part, head).await;
         let response = served.map_err(|error| match error.status {
             StatusCode::NOT_FOUND | StatusCode::CONFLICT => ErrorCode::NotFound
                 .because("the shared file or directory has been moved, replaced or deleted"),
@@ -222,6 +254,7 @@ async fn serve(
     caller: Caller,
     share: Share,
     Shared { inode, readers }: Shared,
+    (part, below): (Part, Vec<Name>),
     head: Parts,
 ) -> Result<Response, ApiError> {
     let mut access = caller.access().await?;
@@ -231,21 +264,34 @@ async fn serve(
         (_, Some(inode)) if !inode.is_past() => find_moved(&access, inode, &share.path).await?,
         _ => None,
     };
-    match (found, share.kind) {
-        (Some(found), ShareKind::File) if found.kind == FileKind::File => {
-            let path = FilePath::from_names(share.path).ok_or(PathError::Empty)?;
+    let kind = match share.kind {
+        ShareKind::File => FileKind::File,
+        ShareKind::Directory => FileKind::Directory,
+        ShareKind::Upload => return Err(FsError::NotFound.into()),
+    };
+    let top = found
+        .filter(|found| found.kind == kind)
+        .ok_or(FsError::NotFound)?;
+    let mut path = share.path;
+    if kind == FileKind::Directory && access.caller.rights.actor == Actor::Unchecked {
+        // Neither closing the directory nor opening it may make the link deliver more.
+        let like = [readers, readers_of(&access, &top).await?].concat().into();
+        let granted_depth = path.len();
+        access.caller.rights.actor = Actor::Guests { like, granted_depth };
+    }
+    let found = page::descend(&access, top, &mut path, below).await?;
+    match (part, found.kind) {
+        (Part::Listing, _) => page::listing(&access, &path, &found).await,
+        (Part::Zip, FileKind::Directory) => {
+            archive::archive_of(access, path, found, archive::Options::zip(), &is_shared).await
+        }
+        (Part::Download, FileKind::Directory) => {
+            archive::archive_of(access, path, found, archive::Options::default(), &is_shared).await
+        }
+        _ => {
+            let path = FilePath::from_names(path).ok_or(PathError::Empty)?;
             download::download_from(access, path, head, download::Description::Shared(found.inode)).await
         }
-        (Some(found), ShareKind::Directory) if found.kind == FileKind::Directory => {
-            if access.caller.rights.actor == Actor::Unchecked {
-                // Neither closing the directory nor opening it may make the link deliver more.
-                let like = [readers, readers_of(&access, &found).await?].concat().into();
-                let granted_depth = share.path.len();
-                access.caller.rights.actor = Actor::Guests { like, granted_depth };
-            }
-            archive::archive_of(access, share.path, found, archive::Options::default(), &is_shared).await
-        }
-        _ => Err(FsError::NotFound.into()),
     }
 }
 

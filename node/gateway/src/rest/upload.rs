@@ -88,7 +88,13 @@ pub(crate) async fn store(
     };
     // A replayed response is only for those who could have received the first.
     let rights = &access.caller.rights;
-    let key = key.map(|key| format!("{:?} {:?} {key}", rights.user(), rights.limited_to));
+    let key = key.map(|key| {
+        format!(
+            "{:?} {:?} {key}",
+            rights.user().map(|user| user.uid),
+            rights.limited_to
+        )
+    });
     let pending = match key
         .map(|key| access.caller.service.idempotency.begin(&key, subject))
         .transpose()?
@@ -140,7 +146,7 @@ pub(crate) fn created(path: &FilePath, stored: &Stored) -> Response {
 }
 
 /// Rejects requests whose body would be stored differently than the client expects.
-fn reject_unsupported(headers: &HeaderMap) -> Result<(), ApiError> {
+pub(super) fn reject_unsupported(headers: &HeaderMap) -> Result<(), ApiError> {
     let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     if media_type.is_some_and(|media_type| {
         media_type
@@ -181,7 +187,7 @@ pub(crate) fn parse_mode(text: &str) -> Option<u16> {
         .filter(|mode| *mode <= 0o3777)
 }
 
-fn content_length(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
+pub(super) fn content_length(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
     let Some(value) = headers.get(CONTENT_LENGTH) else {
         return Ok(None);
     };

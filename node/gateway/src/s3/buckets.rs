@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
-use quorumfs_proto::FileKind;
 use quorumfs_proto::command::Target;
+use quorumfs_proto::{Attributes, FileKind, Name};
 
 use super::folders::{Obstacle, SETTINGS, remove_empty_tree};
 use super::lookup::Resolved;
@@ -16,7 +16,7 @@ use super::syntax::key::{bucket_name, check_new_bucket};
 use super::syntax::listing::{decode_token, encode_token};
 use super::syntax::xml::Xml;
 use super::{folders, stored};
-use crate::files::access::{ATTEMPTS_MAX, CLOSED_MODE, changed_each_time, is_outdated};
+use crate::files::access::{ATTEMPTS_MAX, CLOSED_MODE, changed_each_time, if_visible, is_outdated};
 use crate::files::conditional::Entry;
 use crate::files::entries::Entries;
 use crate::files::error::CallError;
@@ -41,27 +41,30 @@ pub(super) async fn list(request: S3Request) -> Result<Response, S3Error> {
     }
     let mut buckets = BTreeMap::new();
     let mut is_truncated = false;
-    if let Some(home) = access.find_directory(&access.caller.rights.home).await? {
+    let mut add = |name: &Name, found: Option<Attributes>| {
+        let text = name.to_string();
+        if let Some(found) = found.filter(|found| found.kind == FileKind::Directory)
+            && bucket_name(name.as_bytes()).is_ok()
+            && text > after
+            && text.starts_with(prefix.unwrap_or_default())
+        {
+            buckets.insert(text, found.birth_time);
+        }
+        if buckets.len() > buckets_max {
+            buckets.pop_last();
+            is_truncated = true;
+        }
+    };
+    if let Some(folders) = access.caller.rights.folders() {
+        for path in folders {
+            if let Some(name) = path.last() {
+                add(name, if_visible(access.resolve(path).await)?);
+            }
+        }
+    } else if let Some(home) = access.find_directory(&access.caller.rights.home).await? {
         let mut children = Entries::of(home.inode);
         while let Some(entry) = children.next(access).await? {
-            let name = entry.name.to_string();
-            if entry.kind == FileKind::Directory
-                && bucket_name(entry.name.as_bytes()).is_ok()
-                && name > after
-                && name.starts_with(prefix.unwrap_or_default())
-            {
-                buckets.insert(
-                    name,
-                    entry
-                        .attributes
-                        .map(|bucket| bucket.birth_time)
-                        .unwrap_or_default(),
-                );
-            }
-            if buckets.len() > buckets_max {
-                buckets.pop_last();
-                is_truncated = true;
-            }
+            add(&entry.name, entry.attributes);
         }
     }
     let mut xml = Xml::new("ListAllMyBucketsResult");

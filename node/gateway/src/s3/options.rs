@@ -77,6 +77,10 @@ pub struct Identity {
 impl Identity {
     /// Returns the path of the holder's bucket with this name.
     pub(super) fn path_of(&self, bucket: &Name) -> Vec<Name> {
-        self.rights.home.iter().chain([bucket]).cloned().collect()
+        let folders = self.rights.folders().unwrap_or_default();
+        match folders.iter().find(|path| path.last() == Some(bucket)) {
+            Some(path) => path.clone(),
+            None => self.rights.home.iter().chain([bucket]).cloned().collect(),
+        }
     }
 }

@@ -84,7 +84,7 @@ impl Object {
 impl S3Request {
     /// Returns the name of the bucket.
     pub(super) fn bucket(&self) -> &str {
-        let name = self.bucket_path.get(self.access.caller.rights.home.len());
+        let name = self.bucket_path[self.access.caller.rights.home.len()..].last();
         name.and_then(|name| str::from_utf8(name.as_bytes()).ok())
             .unwrap_or_default()
     }

@@ -20,17 +20,19 @@ use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::files::Gateway;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
+use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_proto::Sha256;
 use quorumfs_proto::name::is_plain;
-use quorumfs_runtime::invitation::Invitation;
+use quorumfs_runtime::invitation::{Invitation, UserInvitation};
 use utoipa_axum::routes;
 
 use super::authority::{invalid, not_changed, with_tls};
 use super::leader::confirmed_view;
 use super::provenance::{Creator, creators};
-use super::{RequestBody, Urls, parts, refusal, tokens};
+use super::{RequestBody, Urls, parts, refusal, token_views, tokens};
 use quorumfs_node_core::identities::{rules, store};
 use quorumfs_node_core::node::Node;
+use quorumfs_node_core::people;
 use quorumfs_node_core::token_text::{TokenText, parse_token_id};
 
 const DEFAULT_SECONDS: u64 = 86_400;
@@ -43,8 +45,8 @@ const ALONE: &str = "invite the second node with `quorumfs invite` instead, whic
 fn view_of(context: &Context, id: TokenId, record: &InvitationRecord) -> Result<InvitationView, ApiError> {
     let view = context.view();
     let token = match view.token(id).map_err(refusal)? {
-        Some(token) => Some(tokens::api_token_view(&view, id, &token).map_err(refusal)?),
-        None => tokens::mount_token_view(&view, id).map_err(refusal)?,
+        Some(token) => Some(token_views::api_token_view(&view, id, &token).map_err(refusal)?),
+        None => token_views::mount_token_view(&view, id).map_err(refusal)?,
     };
     let (kind, name) = match (&record.node, &token) {
         (Some(seat), _) => (if seat.is_witness { "witness" } else { "node" }, seat.host()),
@@ -107,7 +109,7 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<InvitationView>>
     request_body = InvitationRequest,
     responses(
         (status = 201, description = "The invitation", body = NewInvitation),
-        (status = 404, description = "The directory does not exist"),
+        (status = 404, description = "The directory or the user does not exist"),
         (status = 409, description = "The cluster lacks TLS or the key of its CA, the node is a member, or a limit is reached"),
         errors::NoLeader,
     )
@@ -144,61 +146,99 @@ async fn create(
         (Some(_), Some(_)) => return Err(invalid(ONE_KIND)),
         (None, Some(name)) => Some(TokenRequest::admin(format!("{WORKER_TOKEN}{name}"))),
     };
-    let (id, seat, warning) = match (request.node, token) {
+    let (seat, wanted) = match (request.node, token) {
         (Some(guest), None) => {
             taken.extend(&guest.reserved_slots);
-            (
-                TokenText::random().id,
-                Some(seat_of(context, guest)?),
-                (members.len() == 1).then(|| ALONE.to_string()),
-            )
+            (Some(seat_of(context, guest)?), Vec::new())
         }
-        (None, Some(token)) => {
-            let text = TokenText::random();
-            let id = text.id;
-            let created = tokens::create_token(&node, (&gateway, urls), text, token).await?;
-            (id, None, created.warning)
-        }
+        (None, Some(token)) => (None, by_folder(context, token)?),
         _ => return Err(invalid(ONE_KIND)),
     };
+    let mut warning = (seat.is_some() && members.len() == 1).then(|| ALONE.to_string());
     // Only the first addresses fit, and this node is known to be up.
     let mut addresses = Vec::from_iter(members.into_iter().map(|member| member.addresses.grpc));
     addresses.sort_by_key(|address| *address != node.own().addresses.grpc);
     addresses.dedup();
-    let text = Invitation {
-        host: seat.as_ref().map(|seat| seat.host().to_string()),
-        is_worker,
-        addresses,
-        fingerprint,
-        secret: rand::random(),
+    let text = UserInvitation {
+        common: Invitation {
+            host: seat.as_ref().map(|seat| seat.host().to_string()),
+            is_worker,
+            addresses,
+            fingerprint,
+            secret: rand::random(),
+        },
+        folders: wanted.iter().filter_map(|(folder, _)| folder.clone()).collect(),
     };
-    let created = context.stamps.now();
-    let record = InvitationRecord {
-        secret: Sha256::of(&text.secret),
-        node: seat,
-        created,
-        expires: created.plus(Duration::from_secs(seconds)),
-        redeemed_by: None,
+    let mut secrets = Vec::from_iter(seat.iter().map(|_| (TokenText::random().id, text.common.secret)));
+    let storing = async {
+        for (folder, token) in wanted {
+            let secret = folder.map_or(text.common.secret, |name| text.of_folder(&name).secret);
+            let own = TokenText::random();
+            secrets.push((own.id, secret));
+            let created = tokens::create_token(&node, (&gateway, urls.clone()), own, token).await?;
+            warning = created.warning.or(warning.take());
+        }
+        let created = context.stamps.now();
+        let record = |secret| InvitationRecord {
+            secret: Sha256::of(secret),
+            node: seat.clone(),
+            created,
+            expires: created.plus(Duration::from_secs(seconds)),
+            redeemed_by: None,
+        };
+        let records = Vec::from_iter(secrets.iter().map(|(id, secret)| (*id, record(secret))));
+        let change = |identities: &mut Identities, _: &mut Credentials| {
+            let mut all = records.iter();
+            all.try_for_each(|(id, record)| rules::invite(identities, *id, record.clone(), taken.clone()))
+        };
+        store::update(context, &change).await.map_err(not_changed)
     };
-    let stored = store::update(context, &|identities, _| {
-        rules::invite(identities, id, record.clone(), taken.clone())
-    })
-    .await;
-    if stored.is_err() && record.node.is_none() {
-        // If this fails too, the token is listed, but nobody has its secret.
-        let _ = tokens::revoke(State(node.clone()), Path(format!("{:016x}", id.0))).await;
+    let stored: Result<_, ApiError> = storing.await;
+    for (id, _) in &secrets {
+        match &stored {
+            Ok(_) => creator.record(&node, *id).await?,
+            // If this fails too, the token is listed, but nobody has its secret.
+            Err(_) if seat.is_none() => drop(tokens::remove(&node, *id).await),
+            Err(_) => {}
+        }
     }
-    let stored = stored.map_err(not_changed)?;
-    creator.record(&node, id).await?;
+    let (stored, (id, _)) = (stored?, secrets[0]);
+    let invitation = match text.folders.is_empty() {
+        true => text.common.encode(),
+        false => text.encode(),
+    };
     let view = view_of(context, id, &stored.invitations[&id])?;
     Ok((
         StatusCode::CREATED,
         Json(NewInvitation {
-            invitation: text.encode(),
+            invitation,
             warning,
             view,
         }),
     ))
+}
+
+/// Returns the tokens that `token` stands for. That of a user without a directory stands for one for each of
+/// the user's folders, which comes with the name of the user or the group.
+fn by_folder(
+    context: &Context,
+    token: TokenRequest,
+) -> Result<Vec<(Option<String>, TokenRequest)>, ApiError> {
+    let Some(name) = token.user.as_ref().filter(|_| token.directory.is_none()) else {
+        return Ok(vec![(None, token)]);
+    };
+    let people = context.view().people();
+    let folders = people.folders(people::rules::user(&people, name)?);
+    Ok(Vec::from_iter(folders.map(|(group, path)| {
+        let directory = Some(display(&joined(path)));
+        (
+            Some(group.unwrap_or(name).clone()),
+            TokenRequest {
+                directory,
+                ..token.clone()
+            },
+        )
+    })))
 }
 
 fn seat_of(context: &Context, guest: InvitedNode) -> Result<Seat, ApiError> {
@@ -253,7 +293,7 @@ async fn revoke(State(node): State<Arc<Node>>, Path(text): Path<String>) -> Resu
                 .hint("`quorumfs invite --list` shows the IDs")
         })?;
     let Some(seat) = record.node else {
-        return tokens::revoke(State(node), Path(text)).await;
+        return tokens::remove(&node, id).await.map(|()| StatusCode::NO_CONTENT);
     };
     let change = |identities: &mut Identities, _: &mut Credentials| {
         if let Some(key) = identities

@@ -18,10 +18,13 @@ mod membership;
 mod metrics;
 mod mounts;
 mod openapi;
+mod people;
 mod provenance;
 mod restores;
+mod shared;
 mod shares;
 mod thefts;
+mod token_views;
 mod tokens;
 mod usage;
 mod webhook;
@@ -42,7 +45,7 @@ use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
 use utoipa_axum::router::OpenApiRouter;
 
-pub use self::shares::share_downloads;
+pub use self::shared::link_routes;
 
 /// The default size limit of a request body, which easily fits a fully escaped path of 4,096 bytes. Routes
 /// may override it.
@@ -94,6 +97,7 @@ fn routes(secret: Option<ClusterSecret>) -> Routes {
         .merge(metrics::routes())
         .merge(mounts::routes())
         .merge(openapi::routes())
+        .merge(people::routes())
         .merge(restores::routes())
         .merge(shares::routes())
         .merge(thefts::routes())

@@ -24,7 +24,7 @@ use quorumfs_proto::{FsError, MountOrigin, SessionId, Timestamp};
 use quorumfs_wire::MountContact;
 use utoipa_axum::routes;
 
-use super::tokens::mount_token_view;
+use super::token_views::mount_token_view;
 use super::{parts, refusal};
 
 /// The locked files of a mount are counted up to this number, to bound the cost of a listing.

@@ -24,7 +24,8 @@ const JSON: &str = "application/json";
          request. Errors are JSON with a code, a message and a hint."
     ),
     // These routes have routers of their own, with other layers.
-    paths(super::shares::download, login::permission, login::login, login::logout, pages::page),
+    paths(super::shared::download, super::shared::upload, login::permission, login::login, login::choose_password,
+           login::logout, pages::page),
     components(schemas(ErrorBody)),
     tags(
         (name = "files", description = "Files and directories"),
@@ -35,6 +36,7 @@ const JSON: &str = "application/json";
         (name = "internal", description = "Endpoints that require the cluster secret"),
         (name = "mounts", description = "The machines that have mounted the filesystem"),
         (name = "tokens", description = "API tokens, mount tokens, S3 keys and browser login"),
+        (name = "users", description = "Users and groups"),
         (name = "metrics", description = "Counters, rates and latencies of this node"),
     )
 )]

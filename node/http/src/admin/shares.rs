@@ -1,4 +1,4 @@
-//! `/shares` creates share links, and `/shared` serves them to anybody.
+//! `/shares` creates share links.
 //!
 //! Invariant: a link has a record that `/tokens` lists and revokes, and it also ends with the token that
 //! issued it. A link from a node that requires no credentials has no such token, and works only on such
@@ -9,24 +9,22 @@ use std::time::{Duration, SystemTime};
 
 use super::leader::{call_leader, key_and_view};
 use super::provenance::Creator;
-use axum::extract::{Request, State};
+use super::shared::PREFIX;
+use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
-use axum::response::{IntoResponse as _, Response};
-use axum::{Extension, Json, Router};
+use axum::{Extension, Json};
 use quorumfs_api::access::{NewShare, ShareRequest};
 use quorumfs_api::errors;
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::{Link, Token, TokenId, TokenScope, View};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_core::node::Node;
-use quorumfs_node_gateway::connections::is_navigation;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body_or_none;
 use quorumfs_node_gateway::files::{Gateway, Rights, names_of};
-use quorumfs_node_gateway::rest::share::{Share, invalid_link};
-use quorumfs_proto::{FsError, Timestamp};
-use utoipa_axum::router::OpenApiRouter;
+use quorumfs_node_gateway::rest::share::{Share, ShareKind};
+use quorumfs_proto::{FsError, Timestamp, level};
 use utoipa_axum::routes;
 
 use super::{RequestBody, Urls, parts, refusal, tokens};
@@ -37,24 +35,14 @@ use quorumfs_node_core::token_text::TokenText;
 /// The name of the token to which links belong that were made without one.
 pub(super) const COMMON_TOKEN: &str = "share links";
 
-const PREFIX: &str = "/shared/";
 const SECONDS_DEFAULT: u64 = 7 * 86_400;
 const SECONDS_MAX: u64 = tokens::DAYS_MAX as u64 * 86_400;
-
-/// Returns the route that serves links. It is separate, because the layers of the other routes rewrite JSON
-/// responses.
-pub fn share_downloads(authorizer: Arc<Authorizer>, gateway: Gateway) -> Router {
-    OpenApiRouter::new()
-        .routes(routes!(download))
-        .with_state((authorizer, gateway))
-        .into()
-}
 
 pub(super) fn routes() -> super::Routes {
     super::Routes::new().routes(routes!(create))
 }
 
-/// Creates a link with which anybody can download a file or directory.
+/// Creates a link with which anybody can download a file or directory, or upload into a directory.
 #[utoipa::path(
     post,
     path = "/shares/{*path}",
@@ -71,9 +59,9 @@ pub(super) fn routes() -> super::Routes {
 )]
 async fn create(
     State(node): State<Arc<Node>>,
+    Extension(authorizer): Extension<Arc<Authorizer>>,
     Extension(gateway): Extension<Gateway>,
     Extension(urls): Extension<Urls>,
-    caller: Option<Extension<Caller>>,
     creator: Creator,
     Parts {
         uri,
@@ -92,12 +80,29 @@ async fn create(
     let path = names_of(&uri)?;
     let rights = extensions.get::<Rights>().cloned();
     let rights = rights.ok_or_else(|| ApiError::internal("the request was not authorized"))?;
-    let (kind, shared) = gateway.find_shared(&path, rights).await?;
-    tokens::require_actors(parts(&node)?).await?;
+    if request.upload_bytes == Some(0) {
+        return Err(ErrorCode::InvalidParameter.because("an upload link must accept at least one byte"));
+    }
+    let (kind, shared) = (gateway.find_shared(&path, rights, request.upload_bytes.is_some())).await?;
+    tokens::require_level(
+        parts(&node)?,
+        level::USERS,
+        "would not enforce the limits of this link",
+    )
+    .await?;
+    let password = match &request.password {
+        Some(password) => Some(authorizer.passwords.hash(password, None).await?),
+        None => None,
+    };
     let (key, view) = key_and_view(parts(&node)?).await?;
-    let (id, digest, limit) = match caller {
-        Some(Extension(caller)) => {
-            let (id, token) = issuer_for(&node, view, caller).await?;
+    let (id, digest, limit) = match extensions.get::<Caller>() {
+        Some(caller) => {
+            let (id, token) = issuer_for(&node, view, *caller).await?;
+            if kind == ShareKind::Upload && token.scope == TokenScope::Read && token.secret != NO_SECRET {
+                return Err(ErrorCode::NotPermitted
+                    .because("an upload link requires the scope write; the token has read")
+                    .hint("use a token with that scope"));
+            }
             (id, token.secret, token.expires)
         }
         None => (NOBODY, NO_SECRET, None),
@@ -114,6 +119,9 @@ async fn create(
         created: Timestamp::default(),
         expires,
         provenance: creator.0,
+        password,
+        upload_bytes_left: request.upload_bytes,
+        last_use: None,
     };
     let stored = call_leader(&node, AdminRequest::SetLink(id, link_id, Some(link))).await?;
     stored.map_err(|error| match error {
@@ -128,7 +136,11 @@ async fn create(
         issuer: id.0,
         id: Some(link_id.0),
         expires_s: expires.seconds,
-        path,
+        path: if kind == ShareKind::Upload {
+            Vec::new()
+        } else {
+            path
+        },
     };
     let path = format!("{PREFIX}{}", share.link(&share_signature(&key, &share, &digest)));
     let created = NewShare {
@@ -166,46 +178,4 @@ async fn issuer_for(node: &Node, view: View, caller: Caller) -> Result<(TokenId,
     };
     tokens::set(node, id, Some(&token)).await?;
     Ok((id, token))
-}
-
-/// Downloads a shared file, or a shared directory as a tar archive.
-///
-/// The link is the only credential. Ranges and conditions work as in `/download/{path}`.
-#[utoipa::path(
-    method(get, head),
-    path = "/shared/{*link}",
-    tag = "files",
-    params(("link" = String, Path, description = "The rest of the link that `POST /shares/{path}` returned")),
-    responses(
-        (status = 200, description = "The file or archive", body = Vec<u8>, content_type = "application/octet-stream"),
-        (status = 206, description = "The requested range", body = Vec<u8>, content_type = "application/octet-stream"),
-        (status = 304, description = "The file has not changed"),
-        (status = 403, description = "The link is invalid, or it or its token was revoked"),
-        (status = 404, description = "The file or directory no longer exists"),
-        (status = 410, description = "The link has expired"),
-        (status = 412, description = "The file has a different version"),
-        (status = 416, description = "The range is outside the file"),
-        errors::NoQuorum,
-    )
-)]
-pub(super) async fn download(
-    State((authorizer, gateway)): State<(Arc<Authorizer>, Gateway)>,
-    request: Request,
-) -> Response {
-    let is_browser = is_navigation(request.headers());
-    let parsed = request.uri().path().strip_prefix(PREFIX).and_then(Share::parse);
-    let served = async move {
-        let (share, signature) = parsed.ok_or_else(invalid_link)?;
-        let (rights, shared) = authorizer.admit_link(&share, &signature).await?;
-        gateway.serve_share(share, shared, rights, request).await
-    };
-    match served.await {
-        // The recipient of a link should not have to read JSON.
-        Err(error) if is_browser && matches!(error.status.as_u16(), 403 | 404 | 410) => (
-            error.status,
-            format!("Sorry, {error}. Ask the sender for a new link.\n"),
-        )
-            .into_response(),
-        result => result.into_response(),
-    }
 }

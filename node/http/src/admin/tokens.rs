@@ -1,5 +1,10 @@
 //! `/tokens`: creates, lists and revokes API tokens and mount tokens, and returns the S3 keys of API tokens,
 //! which are computed and not stored.
+//!
+//! Invariants:
+//! - A user's request sees and changes only that user's tokens and links. Without the password, it is limited
+//!   to the links of its own token.
+//! - The secret of a user's token is returned only after the token has been given to the user.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -9,10 +14,11 @@ use axum::http::header::CACHE_CONTROL;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
-use quorumfs_api::access::{LINK_SCOPE, NewToken, S3Credentials, Scope, TokenRequest, TokenView};
+use quorumfs_api::access::{NewToken, S3Credentials, Scope, TokenRequest, TokenView};
 use quorumfs_api::errors;
 use quorumfs_api::identities::ContactKeyRequest;
-use quorumfs_metadata::{ClusterKey, Failure, MountToken, Token, TokenId, TokenScope, View};
+use quorumfs_metadata::people::{Holding, People};
+use quorumfs_metadata::{ClusterKey, MountToken, Token, TokenId, TokenScope, View};
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::scope::{self, Owner};
 use quorumfs_proto::{FsError, InodeNumber, Name, Sha256, Timestamp, level};
@@ -21,12 +27,13 @@ use utoipa_axum::routes;
 
 use super::leader::{call_leader, confirmed_view, key_and_view, retry_within};
 use super::provenance::{Creator, creators};
+use super::token_views::{all_tokens, as_created, link_view, live_links, passwords, token_view};
 use super::{RequestBody, Urls, blocking, parts, refusal};
-use crate::authorization::derived::{NO_SECRET, s3_secret};
-use crate::authorization::{Authorizer, Caller, scope_name};
-use quorumfs_api::time::rfc3339;
+use crate::authorization::derived::{NO_SECRET, has_secret, s3_secret};
+use crate::authorization::{Authorizer, Caller, Person};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_core::node::{Components, Node};
+use quorumfs_node_core::people::{self, rules};
 use quorumfs_node_core::token_text::{TokenText, parse_token_id};
 use quorumfs_node_gateway::files::Gateway;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
@@ -39,68 +46,6 @@ pub(super) const DAYS_MAX: u32 = 36_525;
 /// How long to wait for this node to apply a change that the leader has acknowledged.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn token_view(id: TokenId, token: &Token, owner: Option<Owner>) -> TokenView {
-    TokenView {
-        id: format!("{:016x}", id.0),
-        name: token.name.clone(),
-        scope: scope_name(token.scope).into(),
-        directory: display(&joined(&token.directory)),
-        created: rfc3339(token.created),
-        expires: token.expires.map(rfc3339),
-        owner: owner.map(|owner| owner.to_string()),
-        ready: true,
-        ..TokenView::default()
-    }
-}
-
-/// Describes an API token.
-pub(super) fn api_token_view(view: &View, id: TokenId, token: &Token) -> Result<TokenView, Failure> {
-    Ok(TokenView {
-        invited: is_invited(view, id),
-        has_contact_key: view.contact_key(id)?.is_some(),
-        limited: view.is_token_limited(id)?,
-        ..token_view(id, token, view.token_owner(id)?)
-    })
-}
-
-fn is_invited(view: &View, id: TokenId) -> bool {
-    (view.identities().invitations.get(&id)).is_some_and(|invitation| invitation.redeemed_by.is_none())
-}
-
-/// Describes a mount token, if it exists. This may scan directories, so it blocks.
-pub(super) fn mount_token_view(view: &View, id: TokenId) -> Result<Option<TokenView>, Failure> {
-    let Some(token) = view.mount_token(id) else {
-        return Ok(None);
-    };
-    let mut described = as_created(id, token, view.is_mount_token_ready(id));
-    described.invited = is_invited(view, id);
-    match view.directory_path(token.scope.root, &token.directory)? {
-        Some(path) => described.directory = display(&joined(&path)),
-        None => described.missing = true,
-    }
-    Ok(Some(described))
-}
-
-fn as_created(id: TokenId, token: &MountToken, ready: bool) -> TokenView {
-    let scope = if token.scope.is_read_only {
-        TokenScope::Read
-    } else {
-        TokenScope::Write
-    };
-    TokenView {
-        id: format!("{:016x}", id.0),
-        name: token.name.clone(),
-        scope: scope_name(scope).into(),
-        directory: display(&joined(&token.directory)),
-        created: rfc3339(token.created),
-        expires: token.expires.map(rfc3339),
-        mount: true,
-        owner: token.scope.owner.map(|owner| owner.to_string()),
-        ready,
-        ..TokenView::default()
-    }
-}
-
 pub(super) fn routes() -> super::Routes {
     super::Routes::new()
         .routes(routes!(s3_keys_of_caller))
@@ -112,7 +57,9 @@ pub(super) fn routes() -> super::Routes {
         .routes(routes!(unused_scopes))
 }
 
-/// Returns all tokens, followed by the share links that have not expired.
+/// Returns all tokens, followed by the passwords, and the share links that have not expired.
+///
+/// A user gets only that user's own.
 #[utoipa::path(
     get,
     path = "/tokens",
@@ -122,41 +69,32 @@ pub(super) fn routes() -> super::Routes {
         errors::Starting,
     )
 )]
-async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<TokenView>>, ApiError> {
+async fn list(
+    State(node): State<Arc<Node>>,
+    person: Option<Extension<Person>>,
+) -> Result<Json<Vec<TokenView>>, ApiError> {
     let context = &parts(&node)?.context;
     // Commands find a token's ID in this list. Without a majority, an outdated one is better than none.
     let _ = context.catch_up().await;
     let view = context.view();
-    blocking(move || Ok([all_tokens(&view)?, links(&view)?].concat()))
-        .await?
-        .map(Json)
-        .map_err(refusal)
-}
-
-fn links(view: &View) -> Result<Vec<TokenView>, Failure> {
-    let now = Timestamp::from(SystemTime::now());
-    let mut links = Vec::from_iter(view.links()?);
-    links.retain(|(_, link)| now < link.expires);
-    links.sort_by_key(|(_, link)| link.created);
-    Ok(Vec::from_iter(links.into_iter().map(|((_, id), link)| {
-        TokenView {
-            id: format!("{:016x}", id.0),
-            name: format!("/{}", display(&joined(&link.path))),
-            scope: LINK_SCOPE.into(),
-            directory: display(&joined(&link.path)),
-            created: rfc3339(link.created),
-            expires: Some(rfc3339(link.expires)),
-            ready: true,
-            created_by: creators(&link.provenance),
-            ..TokenView::default()
+    let listed = blocking(move || {
+        let (people, mut links) = (view.people(), live_links(&view)?);
+        let mut all = all_tokens(&view)?;
+        match &person {
+            None => all.extend(passwords(&view)?),
+            Some(person) => {
+                all.retain(|token| person.has_password && token.user.as_ref() == Some(&person.name));
+                links.retain(|((issuer, _), _)| person.manages(&people, *issuer));
+            }
         }
-    })))
-}
-
-/// Fails during a rolling upgrade, when the older nodes would grant a new credential more than it has.
-pub(super) async fn require_actors(parts: &Components) -> Result<(), ApiError> {
-    let lack = "would not enforce the limits of this token or link";
-    require_level(parts, level::ACTORS, lack).await
+        all.extend(links.iter().map(|link| link_view(&people, link)));
+        // The creators are the administrators' business.
+        for token in all.iter_mut().filter(|_| person.is_some()) {
+            token.created_by.clear();
+        }
+        Ok(all)
+    });
+    listed.await?.map(Json).map_err(refusal)
 }
 
 /// Fails during a rolling upgrade, while the cluster is below the level `needed`. `lack` says what an older
@@ -172,46 +110,6 @@ pub(super) async fn require_level(parts: &Components, needed: u32, lack: &str) -
         }
     }
     Ok(())
-}
-
-pub(super) fn all_tokens(view: &View) -> Result<Vec<TokenView>, Failure> {
-    let mut tokens = Vec::new();
-    for (id, token) in view.tokens()? {
-        tokens.push((token.created, api_token_view(view, id, &token)?));
-    }
-    for (id, job) in view.backup_jobs() {
-        let token = Token {
-            secret: job.settings.secret,
-            name: job.settings.name.clone(),
-            scope: TokenScope::Read,
-            directory: job.settings.directory.clone(),
-            created: job.created,
-            expires: None,
-        };
-        let scope = "backup".into();
-        tokens.push((
-            job.created,
-            TokenView {
-                scope,
-                has_contact_key: true,
-                ..token_view(id, &token, None)
-            },
-        ));
-    }
-    for (id, token) in view
-        .mount_tokens()
-        .into_iter()
-        .filter(|(id, _)| view.backup_job(*id).is_none())
-    {
-        tokens.extend(mount_token_view(view, id)?.map(|described| (token.created, described)));
-    }
-    for (_, token) in &mut tokens {
-        if let Some(id) = parse_token_id(&token.id) {
-            token.created_by = creators(&view.provenance(id)?);
-        }
-    }
-    tokens.sort_by_key(|(created, _)| *created);
-    Ok(tokens.into_iter().map(|(_, token)| token).collect())
 }
 
 /// Returns the directories whose mount tokens have all been revoked.
@@ -241,6 +139,8 @@ async fn unused_scopes(State(node): State<Arc<Node>>) -> Result<Json<Vec<String>
 }
 
 /// Creates a token.
+///
+/// A user who has logged in with the password can create API tokens, whose names begin with the user's.
 #[utoipa::path(
     post,
     path = "/tokens",
@@ -248,7 +148,7 @@ async fn unused_scopes(State(node): State<Arc<Node>>) -> Result<Json<Vec<String>
     request_body = TokenRequest,
     responses(
         (status = 201, description = "The token was created for the whole cluster", body = NewToken),
-        (status = 404, description = "The directory of a mount token does not exist"),
+        (status = 404, description = "The user, or the directory of a mount token, does not exist"),
         (status = 409, description = "There are too many tokens, the path is not a directory, or some nodes run an older release"),
         errors::NoLeader,
     )
@@ -257,11 +157,24 @@ async fn create(
     State(node): State<Arc<Node>>,
     Extension(urls): Extension<Urls>,
     Extension(gateway): Extension<Gateway>,
+    person: Option<Extension<Person>>,
     creator: Creator,
     headers: HeaderMap,
     body: RequestBody,
 ) -> Result<(StatusCode, Json<NewToken>), ApiError> {
-    let request: TokenRequest = json_body(body, r#"{"name": "backup", "scope": "read"}"#)?;
+    let mut request: TokenRequest = json_body(body, r#"{"name": "backup", "scope": "read"}"#)?;
+    if let Some(Extension(Person {
+        name, has_password, ..
+    })) = &person
+    {
+        if !has_password || request.mount || request.user.get_or_insert_with(|| name.clone()) != name {
+            return Err(ErrorCode::NotPermitted
+                .because("a user can create only API tokens of their own, and only with the password")
+                .hint("log in with your password, or ask an administrator"));
+        }
+        // Programs find their tokens by name.
+        request.name = format!("{name}: {}", request.name);
+    }
     let text = TokenText::random();
     let id = text.id;
     // A browser does not send the fragment, so no proxy can log it.
@@ -269,12 +182,80 @@ async fn create(
     let mut created = create_token(&node, (&gateway, urls), text, request).await?;
     created.login_url = (!created.view.mount && !created.view.limited).then_some(login_url);
     creator.record(&node, id).await?;
-    created.view.created_by = creators(&creator.0);
+    if person.is_none() {
+        created.view.created_by = creators(&creator.0);
+    }
     Ok((StatusCode::CREATED, Json(created)))
 }
 
 /// Validates `request`, and creates an API token or a mount token with the ID and secret in `text`.
 pub(super) async fn create_token(
+    node: &Node,
+    services: (&Gateway, Urls),
+    text: TokenText,
+    mut request: TokenRequest,
+) -> Result<NewToken, ApiError> {
+    let Some(name) = request.user.clone() else {
+        return store_token(node, services, text, request).await;
+    };
+    let (id, parts) = (text.id, parts(node)?);
+    let (account, holding) = fit_to_user(&confirmed_view(parts).await?.people(), &name, &mut request)?;
+    let mut created = store_token(node, services, text, request).await?;
+    let given = people::update(&parts.context, &|people| {
+        rules::give_token(people, account, id, &holding)
+    })
+    .await;
+    if given.is_err() {
+        // If this fails too, the token is listed, but nobody has its secret.
+        let _ = remove(node, id).await;
+    }
+    created.view.user = Some(name);
+    given.map(|()| created)
+}
+
+/// Gives `request` the owner and the directory of a token of the user `name`. Returns the user's account, and
+/// what the token is for.
+fn fit_to_user(
+    people: &People,
+    name: &str,
+    request: &mut TokenRequest,
+) -> Result<(TokenId, Holding), ApiError> {
+    let user = rules::user(people, name)?;
+    if request.owner.is_some() || request.scope == Scope::Admin {
+        return Err(
+            ErrorCode::InvalidScope.because("a user's token can have neither an owner nor the scope admin")
+        );
+    }
+    let path = match request.directory.as_deref() {
+        None if request.mount => user.home.clone(),
+        path => directory(path.unwrap_or_default())?,
+    };
+    let around = people
+        .folders(user)
+        .filter(|(_, folder)| path.starts_with(folder));
+    let mut owner = user.owner;
+    let holding = match around.max_by_key(|(_, folder)| folder.len()) {
+        Some((group, _)) if request.mount => {
+            // The mount shows this group as that of its local user, who thereby is a member.
+            owner.gid = group.map_or(owner.gid, |group| people.groups[group].gid);
+            Holding::Mount(group.cloned())
+        }
+        None if request.mount || !path.is_empty() => {
+            let message = format!(
+                "/{} is not in the home or a team folder of {name}",
+                display(&joined(&path))
+            );
+            return Err(ErrorCode::InvalidPath
+                .because(message)
+                .hint("name a directory in one of them, or none"));
+        }
+        _ => Holding::Api,
+    };
+    (request.owner, request.directory) = (Some(owner.to_string()), Some(display(&joined(&path))));
+    Ok((user.account, holding))
+}
+
+async fn store_token(
     node: &Node,
     (gateway, urls): (&Gateway, Urls),
     text: TokenText,
@@ -317,13 +298,22 @@ pub(super) async fn create_token(
         return create_mount_token(node, text, token, owner).await;
     }
     if token.scope < TokenScope::Admin {
-        require_actors(parts(node)?).await?;
+        require_level(
+            parts(node)?,
+            level::ACTORS,
+            "would not enforce the limits of this token",
+        )
+        .await?;
     }
     let limited = token.scope < TokenScope::Admin
         && request.directory.is_none_or(|path| path.is_empty())
         && owner.is_none();
     let mut warning = None;
-    if !token.directory.is_empty() && gateway.provide_directory(&token.directory, owner).await? {
+    // A user may not be permitted to create it.
+    if request.user.is_none()
+        && !token.directory.is_empty()
+        && gateway.provide_directory(&token.directory, owner).await?
+    {
         warning = Some(format!(
             "created the directory /{}, which is closed to other users; note that paths begin at the root of the \
              filesystem and do not include a mount point",
@@ -376,7 +366,7 @@ pub(super) fn directory(path: &str) -> Result<Vec<Name>, ApiError> {
     }
 }
 
-/// Revokes a token or a share link.
+/// Revokes a token, a share link or a password.
 #[utoipa::path(
     delete,
     path = "/tokens/{id}",
@@ -389,17 +379,45 @@ pub(super) fn directory(path: &str) -> Result<Vec<Name>, ApiError> {
         errors::NoLeader,
     )
 )]
-pub(super) async fn revoke(
+async fn revoke(
     State(node): State<Arc<Node>>,
+    person: Option<Extension<Person>>,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    let unknown = || {
-        ErrorCode::NoSuchToken
-            .because(format!("there is no token '{id}'"))
-            .hint("`quorumfs token list` shows the token IDs")
-    };
-    let id = TokenId(u64::from_str_radix(&id, 16).map_err(|_| unknown())?);
-    let parts = parts(&node)?;
+    let id = TokenId(u64::from_str_radix(&id, 16).map_err(|_| no_token(&id))?);
+    if let Some(person) = person {
+        let view = confirmed_view(parts(&node)?).await?;
+        let people = view.people();
+        let is_own = match people.holder(id) {
+            Some((.., Holding::Api | Holding::Mount(_))) => person.manages(&people, id),
+            _ => person.manages(&people, issuer_of(view, id).await?),
+        };
+        if !is_own {
+            return Err(no_token(&format!("{:016x}", id.0)));
+        }
+    }
+    remove(&node, id).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn no_token(id: &str) -> ApiError {
+    ErrorCode::NoSuchToken
+        .because(format!("there is no token '{id}'"))
+        .hint("`quorumfs token list` shows the token IDs")
+}
+
+/// Returns the token that has issued the share link `id`.
+async fn issuer_of(view: View, id: TokenId) -> Result<TokenId, ApiError> {
+    let links = blocking(move || view.links()).await?.map_err(refusal)?;
+    let issuer = links
+        .into_keys()
+        .find_map(|(issuer, link)| (link == id).then_some(issuer));
+    issuer.ok_or_else(|| no_token(&format!("{:016x}", id.0)))
+}
+
+/// Revokes the token, share link or password `id`.
+pub(super) async fn remove(node: &Node, id: TokenId) -> Result<(), ApiError> {
+    let parts = parts(node)?;
     let mut is_mount_token = parts.context.view().mount_token(id).is_some();
     if !is_mount_token && !is_known(parts, id)? {
         // A node that lags must not report that a working token does not exist.
@@ -411,24 +429,26 @@ pub(super) async fn revoke(
             .because(format!("this token belongs to the backup job '{name}'"))
             .hint(format!("`quorumfs backup remove {name}` revokes it")));
     }
-    if is_mount_token {
-        call_leader(&node, AdminRequest::RevokeMountToken(id)).await??;
-        // The token is revoked even if this fails; this node then only lists it a little longer.
-        let _ = parts.context.catch_up().await;
-    } else if is_known(parts, id)? {
-        set(&node, id, None).await?;
-    } else {
-        let view = parts.context.view();
-        let links = blocking(move || view.links()).await?.map_err(refusal)?;
-        let ((issuer, _), _) = links
-            .into_iter()
-            .find(|((_, link), _)| *link == id)
-            .ok_or_else(unknown)?;
-        call_leader(&node, AdminRequest::SetLink(issuer, id, None)).await??;
-        // The link is revoked even if this fails; this node then only serves it a few seconds longer.
-        let _ = parts.context.catch_up().await;
+    let people = parts.context.view().people();
+    if let Some((name, _, Holding::Account)) = people.holder(id) {
+        return people::update(&parts.context, &|people| {
+            let password = &mut rules::user_mut(people, name)?.password;
+            (password.signing_key, password.link) = (None, None);
+            Ok(())
+        })
+        .await;
     }
-    Ok(StatusCode::NO_CONTENT)
+    let request = if is_mount_token {
+        AdminRequest::RevokeMountToken(id)
+    } else if is_known(parts, id)? {
+        return set(node, id, None).await;
+    } else {
+        AdminRequest::SetLink(issuer_of(parts.context.view(), id).await?, id, None)
+    };
+    call_leader(node, request).await??;
+    // It is revoked even if this fails; this node then only accepts it a few seconds longer.
+    let _ = parts.context.catch_up().await;
+    Ok(())
 }
 
 /// Adds a top-level directory to those of a token that reaches only its own.
@@ -696,9 +716,9 @@ async fn s3_keys_of_token(
 async fn s3_keys(node: &Node, id: TokenId, urls: Urls) -> Result<Response, ApiError> {
     let (key, view) = key_and_view(parts(node)?).await?;
     let token = view.token(id).map_err(refusal)?;
-    // The common token of share links must not become a way to log in.
+    // Neither the common token of share links nor an account must become a way to log in.
     let token = token
-        .filter(|token| token.secret != NO_SECRET)
+        .filter(|token| token.secret != NO_SECRET && has_secret(&view.people(), id))
         .ok_or_else(no_s3_keys)?;
     let credentials = credentials_of(&key, id, &token, urls);
     Ok(([(CACHE_CONTROL, "no-store")], Json(credentials)).into_response())

@@ -92,7 +92,7 @@ async fn usage(
         .typed_get::<CacheControl>()
         .and_then(|wanted| wanted.max_age());
     let age_max = wanted.unwrap_or(CACHE_TTL).min(CACHE_TTL);
-    let reader = rights.user();
+    let reader = rights.user().cloned();
     gateway.require_listable(rights, &path).await?;
     // Lock first, so that waiting requests do not hold a metadata view open.
     let mut counted = cache.lock_owned().await;

@@ -13,38 +13,34 @@ use std::time::{Duration, SystemTime};
 use axum::http::HeaderMap;
 use axum::http::header::COOKIE;
 use futures::future::BoxFuture;
-use quorumfs_metadata::{ClusterKey, Failure, Link, Token, TokenId, TokenScope};
+use quorumfs_metadata::people::{Holding, People};
+use quorumfs_metadata::{ClusterKey, Failure, Link, TokenId, TokenScope, View};
 use quorumfs_node_gateway::files::Rights;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
-use quorumfs_node_gateway::rest::share::{Share, Shared, Signature, invalid_link};
+use quorumfs_node_gateway::rest::share::{Share, Signature, invalid_link};
 use quorumfs_node_gateway::s3::syntax::error::{Code, S3Error};
 use quorumfs_node_gateway::s3::{Credentials, Identity, Intent, PublicBucket};
 use quorumfs_proto::{InodeNumber, Name, Sha256, Timestamp};
-use ring::hmac;
 use subtle::ConstantTimeEq as _;
 
+use super::freshness::REVOCATION_DELAY_MAX;
 use super::own_token::OwnToken;
 use super::requirement::Requirement;
-use super::{Authorizer, Permission, refused, request_token, unreadable};
+use super::{Authorizer, Permission, mac, refused, request_token, rights_of, unreadable};
 use quorumfs_node_core::token_text::parse_token_id;
 
 /// These prefixes separate the uses of the cluster key. Changing one invalidates the credentials that users
 /// have stored.
 const S3_PURPOSE: &[u8] = b"quorumfs s3 secret 1";
 const SHARE_PURPOSE: &[u8] = b"quorumfs share link 1";
+const UNLOCK_PURPOSE: &[u8] = b"quorumfs link password 1";
 /// In hexadecimal, a secret key has the 40 characters that some clients insist on.
 const S3_SECRET_BYTES: usize = 20;
-/// No node accepts a derived credential for longer than this after its token was revoked.
-const REVOCATION_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// The issuer of links on a node that requires no credentials. Only such a node accepts them.
 pub(crate) const NOBODY: TokenId = TokenId(0);
 /// A digest that no secret has.
 pub(crate) const NO_SECRET: Sha256 = Sha256([0; 32]);
-
-fn mac(key: &ClusterKey, parts: [&[u8]; 3]) -> hmac::Tag {
-    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key.0), &parts.concat())
-}
 
 /// Returns the secret S3 key of the token with this ID and digest.
 pub(crate) fn s3_secret(key: &ClusterKey, id: TokenId, digest: &Sha256) -> String {
@@ -58,25 +54,36 @@ pub(crate) fn share_signature(key: &ClusterKey, share: &Share, digest: &Sha256) 
     std::array::from_fn(|at| mac.as_ref()[at])
 }
 
-impl Authorizer {
-    /// Returns the cluster key, and the token `id` if it exists. Mount tokens are in another table, so they
-    /// are never found.
-    async fn key_and_token(&self, id: TokenId) -> Result<(ClusterKey, Option<Token>), ApiError> {
-        self.freshness.require(&self.node, REVOCATION_DELAY_MAX).await?;
-        if let Ok((key, Some(token))) = self.local_key_and_token(id) {
-            return Ok((key, Some(token)));
-        }
-        // Another node may have just created the token, and clients do not retry after a 403.
-        self.freshness.require(&self.node, Duration::ZERO).await?;
-        self.local_key_and_token(id)
-    }
+/// Whether the token `id` has a secret that works, and so S3 keys.
+pub(crate) fn has_secret(people: &People, id: TokenId) -> bool {
+    !matches!(people.holder(id), Some((.., Holding::Account | Holding::Links)))
+}
 
-    fn local_key_and_token(&self, id: TokenId) -> Result<(ClusterKey, Option<Token>), ApiError> {
-        let view = self.view()?;
-        let key = view.signing_key().ok_or_else(|| {
-            ApiError::unavailable("this node does not have the cluster key yet").hint("try again shortly")
-        })?;
-        Ok((key, view.token(id).map_err(unreadable)?))
+/// A share link whose signature is correct.
+pub(crate) struct ValidLink {
+    /// The rights of its issuer.
+    pub(crate) rights: Rights,
+    /// Its record. A link of release 0.5.0 has only a path.
+    pub(crate) link: Link,
+    /// The value of the cookie that stands for its password.
+    pub(crate) unlocked: String,
+}
+
+impl Authorizer {
+    /// Returns the cluster key, and a view that is recent enough to look up the token `id`. Mount tokens are
+    /// in another table, so they are never found.
+    async fn key_and_view(&self, id: TokenId) -> Result<(ClusterKey, View), ApiError> {
+        // Another node may have just created the token, and clients do not retry after a 403.
+        for lag_max in [REVOCATION_DELAY_MAX, Duration::ZERO] {
+            self.freshness.require(&self.node, lag_max).await?;
+            let view = self.view()?;
+            if let Some(key) = view.signing_key()
+                && (lag_max.is_zero() || view.token(id).map_err(unreadable)?.is_some())
+            {
+                return Ok((key, view));
+            }
+        }
+        Err(ApiError::unavailable("this node does not have the cluster key yet").hint("try again shortly"))
     }
 
     /// Authenticates a request for the S3 keys of its own token, and returns the token's ID.
@@ -93,19 +100,20 @@ impl Authorizer {
         Ok(token.id)
     }
 
-    /// Checks a share link. Returns the rights of its issuer, and what it shares.
+    /// Checks a share link, except for its password.
     pub(crate) async fn admit_link(
         &self,
         share: &Share,
         signature: &Signature,
-    ) -> Result<(Rights, Shared), ApiError> {
+    ) -> Result<ValidLink, ApiError> {
         let issuer = TokenId(share.issuer);
-        let (key, token) = self.key_and_token(issuer).await?;
-        let (digest, rights) = match token {
-            Some(token) => (token.secret, self.rights_of(issuer, &token)?),
+        let (key, view) = self.key_and_view(issuer).await?;
+        let (digest, rights) = match view.token(issuer).map_err(unreadable)? {
+            Some(token) => (token.secret, rights_of(&view, issuer, &token)?),
             None if issuer == NOBODY && self.is_open() => (NO_SECRET, Some(Rights::unchecked(&[]))),
             None => return Err(invalid_link()),
         };
+        drop(view);
         if !bool::from(share_signature(&key, share, &digest).ct_eq(signature)) {
             return Err(invalid_link());
         }
@@ -115,16 +123,29 @@ impl Authorizer {
                 .because("this link has expired")
                 .hint("ask its sender for a new one"));
         };
-        let read = Requirement::Files(TokenScope::Read, share.path.clone());
-        Permission::new(TokenScope::Read, &rights).require(&read)?;
-        let Some(id) = share.id.map(TokenId) else {
-            return Ok((rights, Shared::default()));
+        let link = match share.id {
+            Some(id) => self.stored_link(issuer, TokenId(id)).await?,
+            None => Link {
+                path: share.path.clone(),
+                ..Link::default()
+            },
         };
+        let read = Requirement::Files(TokenScope::Read, link.path.clone());
+        Permission::new(TokenScope::Read, &rights).require(&read)?;
+        let unlocked = hex::encode(mac(&key, [UNLOCK_PURPOSE, signature, &[]]));
+        Ok(ValidLink {
+            rights,
+            link,
+            unlocked,
+        })
+    }
+
+    async fn stored_link(&self, issuer: TokenId, id: TokenId) -> Result<Link, ApiError> {
         // Another node may have just created the link.
         for lag_max in [REVOCATION_DELAY_MAX, Duration::ZERO] {
             self.freshness.require(&self.node, lag_max).await?;
-            if let Some(Link { inode, readers, .. }) = self.view()?.link(issuer, id).map_err(unreadable)? {
-                return Ok((rights, Shared { inode, readers }));
+            if let Some(link) = self.view()?.link(issuer, id).map_err(unreadable)? {
+                return Ok(link);
             }
         }
         Err(invalid_link())
@@ -146,9 +167,14 @@ impl Authorizer {
                 None => Err(Code::AccessDenied.because(format!("the request is not signed; {REMEDY}"))),
             };
         };
-        let (key, token) = self.key_and_token(id).await?;
-        let token = token.ok_or_else(unknown)?;
-        let rights = self.rights_of(id, &token)?.ok_or_else(|| {
+        let (key, view) = self.key_and_view(id).await?;
+        let token = view.token(id).map_err(unreadable)?;
+        let token = token
+            .filter(|_| has_secret(&view.people(), id))
+            .ok_or_else(unknown)?;
+        // An access key is no secret, so this may also be a request with a wrong signature.
+        self.note_use(id);
+        let rights = rights_of(&view, id, &token)?.ok_or_else(|| {
             Code::ExpiredToken.because(format!("the token of this access key has expired; {REMEDY}"))
         })?;
         Ok(identity(
@@ -224,12 +250,17 @@ fn identity(secret: Option<String>, scope: TokenScope, rights: Rights) -> Identi
     let permission = Permission::new(scope, &rights);
     Identity {
         secret,
-        rights,
+        rights: rights.clone(),
         permits: Box::new(move |intent: Intent, path: &[Name]| {
             let scope = match intent {
                 Intent::Read => TokenScope::Read,
                 Intent::Write => TokenScope::Write,
             };
+            if rights.reach.is_some() && !path.is_empty() && rights.top_depth(path) > path.len() {
+                return Err(ErrorCode::NotPermitted
+                    .because("a user's buckets are the home and the team folders")
+                    .hint("create a key with a directory to have buckets in one of them"));
+            }
             permission.require(&Requirement::Files(scope, path.to_vec()))
         }),
     }

@@ -1,7 +1,7 @@
 //! Limits how outdated the tokens are against which this node checks credentials.
 //!
 //! A node serves files through the leader even while its own metadata lags, so it would otherwise reject a
-//! new token, and honour the S3 keys and share links of a revoked one, for as long.
+//! new token, and honour a removed user and the S3 keys and share links of a revoked token, for as long.
 //!
 //! Invariant: at most one call to the leader is in progress, because unauthenticated requests can cause one.
 
@@ -13,6 +13,8 @@ use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_runtime::Retry;
 
+/// No node accepts a user's credential or a derived one for longer than this after it was revoked.
+pub(super) const REVOCATION_DELAY_MAX: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Tracks when this node last caught up with the leader.

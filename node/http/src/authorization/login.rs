@@ -1,4 +1,5 @@
-//! `/login`: stores a token in an HttpOnly cookie, which scripts in the browser cannot read.
+//! `/login`: stores a token in an HttpOnly cookie, which scripts in the browser cannot read. Users get one for
+//! their password, which they also choose here.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,19 +11,21 @@ use axum::middleware::from_fn;
 use axum::response::IntoResponse;
 use axum::{Json, Router};
 use quorumfs_api::access::{LoginRequest, Permitted};
+use quorumfs_api::people::PasswordRequest;
+use quorumfs_metadata::people::People;
 
-use super::{Authorizer, COOKIE_NAME, refused, request_token, scope_name};
+use super::accounts::LOGIN_TIME;
+use super::passwords::Client;
+use super::{Admission, Authorizer, COOKIE_NAME, refused, request_token, scope_name};
 use quorumfs_node_gateway::files::buffered::Buffered;
-use quorumfs_node_gateway::files::error::ApiError;
-use quorumfs_node_gateway::files::json_body::json_body;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
+use quorumfs_node_gateway::files::json_body::{ReceivedBody, json_body};
 use quorumfs_node_gateway::files::origin::reject_cross_site;
 use quorumfs_node_gateway::files::path::{display, joined};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-/// The cookie's lifetime: 30 days.
-const AGE_S_MAX: u32 = 30 * 86_400;
-const BODY_BYTES_MAX: usize = 1 << 10;
+const BODY_BYTES_MAX: usize = 4 << 10;
 /// This route needs no authentication, so a client must not be able to hold a connection for hours by
 /// trickling the body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,13 +33,14 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) fn routes(authorizer: Arc<Authorizer>) -> Router {
     OpenApiRouter::new()
         .routes(routes!(login, permission, logout))
+        .routes(routes!(choose_password))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(from_fn(reject_cross_site))
         .with_state(authorizer)
         .into()
 }
 
-/// Logs a browser in by storing its token in a cookie.
+/// Logs a browser in, with a token or with the name and the password of a user.
 #[utoipa::path(
     post,
     path = "/login",
@@ -44,7 +48,8 @@ pub(super) fn routes(authorizer: Arc<Authorizer>) -> Router {
     request_body = LoginRequest,
     responses(
         (status = 204, description = "The cookie is set"),
-        (status = 401, description = "The token is unknown"),
+        (status = 401, description = "The token is unknown, or the password is wrong"),
+        (status = 429, description = "Too many wrong passwords have come from this address"),
         (status = 503, description = "The node is still starting, or needs a majority to check the token"),
     )
 )]
@@ -52,14 +57,59 @@ pub(crate) async fn login(
     State(authorizer): State<Arc<Authorizer>>,
     request: Request,
 ) -> Result<impl IntoResponse, ApiError> {
-    let body = tokio::time::timeout(BODY_TIMEOUT, Buffered::from_request(request, &())).await;
-    let body = body.map_err(|_| ApiError::body_timeout())?;
-    let LoginRequest { token } = json_body(body, r#"{"token": "qfs_…"}"#)?;
-    let token = token
-        .parse()
-        .map_err(|_| refused("the supplied credential is not a token").hint("a token begins with qfs_"))?;
+    let (client, body) = receive(request).await?;
+    let LoginRequest {
+        token,
+        user,
+        password,
+    } = json_body(body, r#"{"user": "anna", "password": "…"}"#)?;
+    let token = match (token, user.zip(password)) {
+        (None, Some((name, password))) => authorizer.log_in(client, &name, &password).await?,
+        (Some(token), None) => token.parse().map_err(|_| {
+            refused("the supplied credential is not a token").hint("a token begins with qfs_")
+        })?,
+        _ => return Err(ErrorCode::InvalidJson.because("give either token, or user and password")),
+    };
     authorizer.authenticate(&token).await?;
-    Ok(cookie(&authorizer, &token.to_string(), AGE_S_MAX))
+    Ok(cookie(&authorizer, &token.to_string(), LOGIN_TIME))
+}
+
+async fn receive(request: Request) -> Result<(Client, ReceivedBody), ApiError> {
+    let client = Client::of(request.headers(), request.extensions());
+    let body = tokio::time::timeout(BODY_TIMEOUT, Buffered::from_request(request, &())).await;
+    Ok((client, body.map_err(|_| ApiError::body_timeout())?))
+}
+
+/// Sets a user's password, and logs the browser in. The user's other logins end.
+#[utoipa::path(
+    post,
+    path = "/login/password",
+    tag = "users",
+    request_body = PasswordRequest,
+    responses(
+        (status = 204, description = "The password and the cookie are set"),
+        (status = 401, description = "The link has ended, or the old password is wrong"),
+        (status = 429, description = "Too many wrong passwords have come from this address"),
+        (status = 503, description = "The node is still starting, or has no majority"),
+    )
+)]
+pub(crate) async fn choose_password(
+    State(authorizer): State<Arc<Authorizer>>,
+    request: Request,
+) -> Result<impl IntoResponse, ApiError> {
+    let (client, body) = receive(request).await?;
+    let wanted: PasswordRequest = json_body(body, r#"{"link": "qfs_…", "password": "…"}"#)?;
+    let proof = match (wanted.link, wanted.user.zip(wanted.old_password)) {
+        (None, Some((name, old))) => authorizer.log_in(client, &name, &old).await?,
+        (Some(link), None) => link.parse().map_err(|_| {
+            ErrorCode::PasswordRefused
+                .because("this link is incomplete")
+                .hint("copy all of it")
+        })?,
+        _ => return Err(ErrorCode::InvalidJson.because("give either link, or user and old_password")),
+    };
+    let login = authorizer.choose_password(&proof, &wanted.password).await?;
+    Ok(cookie(&authorizer, &login.to_string(), LOGIN_TIME))
 }
 
 /// Returns the permissions of the request's token.
@@ -80,11 +130,49 @@ pub(crate) async fn permission(
 ) -> Result<Json<Permitted>, ApiError> {
     let token = request_token(&headers)?.ok_or_else(|| refused("the request contains no token"))?;
     authorizer.catch_up_for(&headers).await?;
-    let (scope, rights) = authorizer.permission(&token)?;
-    Ok(Json(Permitted {
+    let Admission {
+        scope,
+        rights,
+        person,
+    } = authorizer.admit(&token).await?;
+    let mut permitted = Permitted {
         scope: scope_name(scope),
         directory: display(&joined(&rights.home)),
-    }))
+        ..Permitted::default()
+    };
+    // The local admin token works while the node is starting.
+    let people = authorizer.view().map(|view| view.people()).unwrap_or_default();
+    if person.is_some() || (rights.home.is_empty() && !rights.is_restricted()) {
+        add_names(&mut permitted, &people);
+    }
+    if let Some((person, reach)) = person.zip(rights.reach) {
+        permitted.folders = reach.0.iter().map(|path| display(&joined(path))).collect();
+        (permitted.user, permitted.has_password) = (Some(person.name), person.has_password);
+    }
+    Ok(Json(permitted))
+}
+
+/// Adds the names by which owners are shown. A primary group with the ID of its user has that user's name.
+fn add_names(permitted: &mut Permitted, people: &People) {
+    let users = people
+        .users
+        .iter()
+        .map(|(name, user)| (user.owner.uid, name.clone()));
+    permitted.user_names = people.former_users.clone().into_iter().chain(users).collect();
+    let private = people
+        .users
+        .iter()
+        .filter(|(_, user)| user.owner.gid == user.owner.uid);
+    let groups = people
+        .groups
+        .iter()
+        .map(|(name, group)| (group.gid, name.clone()));
+    permitted.group_names = people.former_groups.clone();
+    (permitted.group_names).extend(
+        private
+            .map(|(name, user)| (user.owner.gid, name.clone()))
+            .chain(groups),
+    );
 }
 
 /// Logs a browser out by clearing its cookie.
@@ -95,10 +183,11 @@ pub(crate) async fn permission(
     responses((status = 204, description = "The cookie is removed"))
 )]
 pub(crate) async fn logout(State(authorizer): State<Arc<Authorizer>>) -> impl IntoResponse {
-    cookie(&authorizer, "", 0)
+    cookie(&authorizer, "", Duration::ZERO)
 }
 
-fn cookie(authorizer: &Authorizer, value: &str, age_s: u32) -> impl IntoResponse + use<> {
+fn cookie(authorizer: &Authorizer, value: &str, age: Duration) -> impl IntoResponse + use<> {
+    let age_s = age.as_secs();
     let secure = if authorizer.is_encrypted { "; Secure" } else { "" };
     let cookie = format!("{COOKIE_NAME}={value}; Path=/; HttpOnly; SameSite=Strict; Max-Age={age_s}{secure}");
     let cookie = HeaderValue::try_from(cookie).expect("a token has only letters, digits and underscores");

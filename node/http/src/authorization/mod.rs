@@ -2,22 +2,26 @@
 //!
 //! A client authenticates with a TLS certificate or a token. The token is sent as
 //! `Authorization: Bearer TOKEN`, as the password of `Authorization: Basic`, or in the cookie that
-//! `POST /login` sets. [`requirement_of`] determines the permission that a request needs, and the request is
+//! `POST /login` sets. A user's password is exchanged for a token ([`accounts`]).
+//! [`requirement_of`] determines the permission that a request needs, and the request is
 //! allowed if either credential grants it. The gateway then checks each file against the request's
 //! [`Rights`].
 //!
 //! Token digests are stored in the replicated metadata, so a node accepts the tokens that it knows even
-//! without a quorum. It catches up with the leader before it rejects one as unknown.
+//! without a quorum. It catches up with the leader before it rejects one as unknown. Those of users work only
+//! while the node is up to date.
 //!
 //! Each node also has a local admin token in its data directory, which is used to create the first tokens
 //! ([`own_token`]). With `--open`, no request needs a credential. S3 keys and share links are [`derived`]
 //! from tokens. The token of a backup job has no scope: it permits only the requests that [`is_for_job`]
 //! lists.
 
+pub(crate) mod accounts;
 pub(crate) mod derived;
 mod freshness;
 pub(crate) mod login;
 pub mod own_token;
+pub(crate) mod passwords;
 pub(crate) mod requirement;
 
 use std::sync::Arc;
@@ -34,16 +38,19 @@ use parking_lot::Mutex;
 use quorumfs_api::machines::WORKER_TOKEN;
 use quorumfs_metadata::backups::JobSettings;
 use quorumfs_metadata::machines::Held;
-use quorumfs_metadata::{Token, TokenId, TokenScope, View};
+use quorumfs_metadata::people::{Holding, People};
+use quorumfs_metadata::{ClusterKey, Token, TokenId, TokenScope, View};
 use quorumfs_node_core::sightings::key_of;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{Machine, Name, Timestamp, machine};
 use quorumfs_runtime::this_machine;
 use quorumfs_runtime::tls::{ClientCertificate, REVOKED};
+use ring::hmac;
 use tracing::{error, warn};
 
-use self::freshness::Freshness;
+use self::freshness::{Freshness, REVOCATION_DELAY_MAX};
 use self::own_token::OwnToken;
+use self::passwords::Passwords;
 use self::requirement::{Requirement, endpoint_of, is_for_job, is_public, requirement_of};
 use super::parts;
 use quorumfs_node_cluster::logging::RecentMessages;
@@ -53,7 +60,7 @@ use quorumfs_node_core::token_text::TokenText;
 use quorumfs_node_gateway::dav::is_same_name;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::path::{display, joined};
-use quorumfs_node_gateway::files::{Actor, MountCertificate, Rights, Unprivileged};
+use quorumfs_node_gateway::files::{Actor, MountCertificate, Reach, Rights, Unprivileged};
 
 /// The name of the cookie that stores a browser's token.
 const COOKIE_NAME: &str = "quorumfs_token";
@@ -66,6 +73,32 @@ struct Permission {
     directory: Vec<Name>,
     /// Whether some files in that directory may be out of reach.
     is_restricted: bool,
+    /// Whether the credential belongs to a user, who learns nothing about the cluster.
+    is_personal: bool,
+}
+
+/// The user to whom the credential of a request belongs, as a request extension.
+#[derive(Clone, Debug)]
+pub(crate) struct Person {
+    pub(crate) name: String,
+    /// Whether the credential is the password, or a login that was made with it.
+    pub(crate) has_password: bool,
+    token: TokenId,
+}
+
+impl Person {
+    /// Whether the request may revoke `token` and its links.
+    pub(crate) fn manages(&self, people: &People, token: TokenId) -> bool {
+        let is_own = people.holder(token).is_some_and(|(name, ..)| name == self.name);
+        is_own && (self.has_password || token == self.token)
+    }
+}
+
+/// What a valid token permits.
+struct Admission {
+    scope: TokenScope,
+    rights: Rights,
+    person: Option<Person>,
 }
 
 /// The credential that permitted a request, as a request extension. It is absent if the request needed none.
@@ -85,6 +118,7 @@ impl Permission {
             scope,
             directory: rights.home.to_vec(),
             is_restricted: rights.is_restricted(),
+            is_personal: rights.reach.is_some(),
         }
     }
 
@@ -97,7 +131,13 @@ impl Permission {
             Requirement::Nothing => (TokenScope::Read, ""),
             Requirement::Files(scope, _) | Requirement::FilesInAnyForm(scope, _) => (*scope, ""),
             Requirement::Cluster(scope) | Requirement::AllFiles(scope) => (*scope, " for the whole cluster"),
+            Requirement::Tokens => (TokenScope::Admin, " for the whole cluster"),
         };
+        if self.is_personal && (needed == TokenScope::Admin || !place.is_empty()) {
+            return Err(ErrorCode::NotPermitted
+                .because("a user can work with files, but cannot see or change the cluster")
+                .hint("use an administrator's token"));
+        }
         if self.scope < needed {
             let needed = scope_name(needed);
             let granted = scope_name(self.scope);
@@ -134,7 +174,10 @@ impl Permission {
                     && path.len() >= self.directory.len()
                     && names.all(|(name, own)| is_same_name(name, own))
             }
-            Requirement::Cluster(scope) => self.scope >= *scope && self.directory.is_empty(),
+            Requirement::Cluster(scope) => {
+                self.scope >= *scope && self.directory.is_empty() && !self.is_personal
+            }
+            Requirement::Tokens => self.is_personal || self.covers(&Requirement::Cluster(TokenScope::Admin)),
             Requirement::AllFiles(scope) => self.covers(&Requirement::Cluster(*scope)) && !self.is_restricted,
         }
     }
@@ -157,8 +200,9 @@ pub struct Authorizer {
     /// Rate-limits the warning that authentication is disabled.
     said: Mutex<RecentMessages>,
     /// Whether the node serves HTTPS, in which case the cookie is marked `Secure`.
-    is_encrypted: bool,
+    pub(crate) is_encrypted: bool,
     freshness: Freshness,
+    pub(crate) passwords: Arc<Passwords>,
 }
 
 impl Authorizer {
@@ -180,11 +224,12 @@ impl Authorizer {
             said: Mutex::default(),
             is_encrypted,
             freshness: Freshness::new(request_timeout),
+            passwords: Arc::default(),
         }
     }
 
     /// Whether authentication is disabled, by `--open` or by [`View::is_open_until_token`].
-    fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         if self.own.is_none() {
             return true;
         }
@@ -213,7 +258,34 @@ impl Authorizer {
     /// Fails unless `token` is valid. It may be one that another node has just created.
     async fn authenticate(&self, token: &TokenText) -> Result<(), ApiError> {
         self.catch_up_unless_known(token).await?;
-        self.permission(token).map(drop)
+        self.admit(token).await.map(drop)
+    }
+
+    /// Like [`Self::permission`], for a token that is being used. A node that is cut off accepts none of a
+    /// user.
+    async fn admit(&self, token: &TokenText) -> Result<Admission, ApiError> {
+        if self
+            .view()
+            .is_ok_and(|view| view.people().holder(token.id).is_some())
+        {
+            self.freshness.require(&self.node, REVOCATION_DELAY_MAX).await?;
+            // The password may just have been chosen on another node.
+            if self.permission(token).is_err() {
+                self.freshness.require(&self.node, Duration::ZERO).await?;
+            }
+        }
+        let admission = self.permission(token)?;
+        self.note_use(token.id);
+        Ok(admission)
+    }
+
+    /// Notes the use of the verified token `id`.
+    fn note_use(&self, id: TokenId) {
+        if let Some(parts) = self.node.parts().filter(|_| id != OwnToken::ID)
+            && let Ok(last) = parts.context.view().last_use(id)
+        {
+            self.node.sightings().note_use(&parts.context, id, None, last);
+        }
     }
 
     /// Like [`Self::catch_up_unless_known`], for the token of a request. The token in a cookie has passed a
@@ -231,49 +303,42 @@ impl Authorizer {
     /// Returns the permissions of `token`. Fails with 401 if it is unknown or expired, and with 503 if this
     /// node is still starting or cannot read its metadata. The local admin token works in both of those
     /// states.
-    fn permission(&self, token: &TokenText) -> Result<(TokenScope, Rights), ApiError> {
+    fn permission(&self, token: &TokenText) -> Result<Admission, ApiError> {
         if token.id == OwnToken::ID {
             return if self.own.as_ref().is_some_and(|own| own.is(token)) {
-                Ok((TokenScope::Admin, Rights::unchecked(&[])))
+                Ok(Admission {
+                    scope: TokenScope::Admin,
+                    rights: Rights::unchecked(&[]),
+                    person: None,
+                })
             } else {
                 Err(refused("this is not the admin token of this node")
                     .hint("each node has its own, in the file admin-token in its data directory"))
             };
         }
-        let known = self.view()?.token(token.id).map_err(unreadable)?;
-        let Some(known) = known.filter(|known| token.has_digest(&known.secret)) else {
+        let view = self.view()?;
+        let people = view.people();
+        let holder = people.holder(token.id);
+        let is_valid = |known: &Token| match holder {
+            Some((_, user, Holding::Account)) => accounts::is_login(&view, user, token),
+            Some((.., Holding::Links)) => false,
+            _ => token.has_digest(&known.secret),
+        };
+        let Some(known) = view.token(token.id).map_err(unreadable)?.filter(is_valid) else {
             return Err(refused(
                 "the token is unknown: it was revoked, or belongs to another cluster",
             ));
         };
-        let rights = self.rights_of(token.id, &known)?;
         let expired = || refused(format!("the token \"{}\" has expired", known.name));
-        Ok((known.scope, rights.ok_or_else(expired)?))
-    }
-
-    /// Returns the rights that `token` gives to requests, S3 keys and links alike, or `None` if it has
-    /// expired.
-    fn rights_of(&self, id: TokenId, token: &Token) -> Result<Option<Rights>, ApiError> {
-        if token
-            .expires
-            .is_some_and(|expires| expires <= Timestamp::from(SystemTime::now()))
-        {
-            return Ok(None);
-        }
-        let view = self.view()?;
-        let mut rights = Rights::unchecked(&token.directory);
-        rights.owner = view.token_owner(id).map_err(unreadable)?;
-        // The token of share links stands for administrators and certificates.
-        if token.scope < TokenScope::Admin && token.secret != derived::NO_SECRET {
-            rights.horizon = Some(token.created);
-            rights.limited_to = view.is_token_limited(id).map_err(unreadable)?.then_some(id.0);
-            // Root passes every check on a mount too.
-            if let Some(user) = rights.owner.filter(|owner| owner.uid != 0) {
-                rights.actor = Actor::User(user);
-            }
-        }
-        // The rows above end with the token, so without it they would grant too much.
-        Ok(view.token(id).map_err(unreadable)?.map(|_| rights))
+        Ok(Admission {
+            scope: known.scope,
+            rights: rights_of(&view, token.id, &known)?.ok_or_else(expired)?,
+            person: holder.map(|(name, _, holding)| Person {
+                name: name.into(),
+                has_password: *holding == Holding::Account,
+                token: token.id,
+            }),
+        })
     }
 
     /// Returns the owner that the request's token names, if it has a valid one.
@@ -350,6 +415,44 @@ impl Authorizer {
     }
 }
 
+/// Returns the rights that `token` gives to requests, S3 keys and links alike, or `None` if it has expired.
+fn rights_of(view: &View, id: TokenId, token: &Token) -> Result<Option<Rights>, ApiError> {
+    if token
+        .expires
+        .is_some_and(|expires| expires <= Timestamp::from(SystemTime::now()))
+    {
+        return Ok(None);
+    }
+    let mut rights = Rights::unchecked(&token.directory);
+    let people = view.people();
+    if let Some((_, user, _)) = people.holder(id) {
+        let account = view.token(user.account).map_err(unreadable)?;
+        let folders = people.folders(user).map(|(_, path)| path.to_vec());
+        return Ok(account.map(|account| Rights {
+            reach: Some(Reach(folders.collect())),
+            actor: Actor::User(people.actor(user)),
+            owner: Some(user.owner),
+            horizon: Some(account.created),
+            ..rights
+        }));
+    }
+    rights.owner = view.token_owner(id).map_err(unreadable)?;
+    // The token of share links stands for administrators and certificates.
+    if token.scope < TokenScope::Admin && token.secret != derived::NO_SECRET {
+        rights.horizon = Some(token.created);
+        rights.limited_to = view.is_token_limited(id).map_err(unreadable)?.then_some(id.0);
+        // Root passes every check on a mount too.
+        if let Some(user) = rights.owner.filter(|owner| owner.uid != 0) {
+            rights.actor = Actor::User(user.into());
+        }
+    }
+    Ok(Some(rights))
+}
+
+fn mac(key: &ClusterKey, parts: [&[u8]; 3]) -> hmac::Tag {
+    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key.0), &parts.concat())
+}
+
 /// Returns the machine that the client reports.
 pub(crate) fn machine_of(headers: &HeaderMap) -> Option<Machine> {
     Machine::of_header(headers.get(machine::HEADER)?.as_bytes())
@@ -388,6 +491,11 @@ async fn check(
         return Ok(next.run(request).await);
     }
     if request.headers().contains_key(AUTHORIZATION) && depends_on_token(&authorizer, &request) {
+        if accepted_role(&request).is_none() && !authorizer.is_open() {
+            let challenge = challenge_for(&request);
+            let exchanged = authorizer.exchange_password(&mut request).await;
+            exchanged.map_err(|error| error.header(WWW_AUTHENTICATE, challenge))?;
+        }
         authorizer.catch_up_for(request.headers()).await?;
     }
     authorizer.note_machine(&request);
@@ -433,19 +541,16 @@ async fn check(
             let reason = if shown.is_revoked() { REVOKED } else { DISTRUSTED };
             return Err(ErrorCode::CertificateRevoked.because(reason));
         }
-        // A Basic challenge makes file managers prompt for a password. Elsewhere, avoid the browser's prompt:
-        // the dashboard has its own.
-        let way = if request.uri().path().starts_with("/dav") {
-            r#"Basic realm="QuorumFS: any name, and a token as the password""#
-        } else {
-            "Bearer"
-        };
         return Err(ErrorCode::TokenRequired
             .because("this request requires a token")
-            .header(WWW_AUTHENTICATE, HeaderValue::from_static(way))
+            .header(WWW_AUTHENTICATE, challenge_for(&request))
             .hint(TOKEN_HINT));
     };
-    let (scope, rights) = authorizer.permission(&token)?;
+    let Admission {
+        scope,
+        rights,
+        person,
+    } = authorizer.admit(&token).await?;
     Permission::new(scope, &rights).require(&required(&request)?)?;
     authorizer.require_unfenced(&request, token.id)?;
     request.extensions_mut().insert(if token.id == OwnToken::ID {
@@ -456,8 +561,20 @@ async fn check(
     if scope < TokenScope::Admin {
         request.extensions_mut().insert(Unprivileged);
     }
+    if let Some(person) = person {
+        request.extensions_mut().insert(person);
+    }
     request.extensions_mut().insert(rights);
     Ok(next.run(request).await)
+}
+
+/// A Basic challenge makes file managers prompt for a password. Elsewhere it would cause the browser's prompt,
+/// and the dashboard has its own.
+fn challenge_for(request: &Request) -> HeaderValue {
+    HeaderValue::from_static(match request.uri().path().starts_with("/dav") {
+        true => r#"Basic realm="QuorumFS: your name and password, or any name and a token", charset="UTF-8""#,
+        false => "Bearer",
+    })
 }
 
 /// Returns the role in the connection's certificate, if it has one that is still accepted.
@@ -477,7 +594,7 @@ fn depends_on_token(authorizer: &Authorizer, request: &Request) -> bool {
     };
     match requirement_of(request.method(), request.uri(), request.headers()) {
         _ if matches!(endpoint_of(request.uri()), "backups" | "snapshots") => true,
-        Ok(required @ (Requirement::Cluster(_) | Requirement::AllFiles(_))) => {
+        Ok(required @ (Requirement::Cluster(_) | Requirement::AllFiles(_) | Requirement::Tokens)) => {
             !without_token.covers(&required)
         }
         _ => true,

@@ -24,6 +24,8 @@ pub(super) enum Requirement {
     Cluster(TokenScope),
     /// Like `Cluster`, for a request that reveals names or data without checking their permissions.
     AllFiles(TokenScope),
+    /// An administrator of the whole cluster, or a user. The handler limits a user to that user's tokens.
+    Tokens,
 }
 
 /// Whether an endpoint, identified by its first path segment, needs no token: it exposes no stored data, or
@@ -96,9 +98,9 @@ pub(super) fn requirement_of(
         "snapshots" | "snapshot-exclusions" | "snapshot-purge" | "scopes" => {
             Requirement::AllFiles(scope(TokenScope::Admin))
         }
-        "tokens" | "invitations" | "certificates" | "thefts" | "machines" | "restores" | "webhook" => {
-            Requirement::Cluster(TokenScope::Admin)
-        }
+        "tokens" if uri.path().matches('/').count() <= 2 => Requirement::Tokens,
+        "tokens" | "invitations" | "certificates" | "thefts" | "machines" | "restores" | "webhook"
+        | "users" | "groups" => Requirement::Cluster(TokenScope::Admin),
         _ => Requirement::Cluster(scope(TokenScope::Admin)),
     })
 }
@@ -182,7 +184,12 @@ mod tests {
             Requirement::Cluster(Admin)
         );
         assert_eq!(of(Method::PUT, "/public-buckets/a"), Requirement::Cluster(Admin));
-        assert_eq!(of(Method::GET, "/tokens"), Requirement::Cluster(Admin));
+        assert_eq!(of(Method::GET, "/tokens"), Requirement::Tokens);
+        assert_eq!(
+            of(Method::GET, "/tokens/1/s3-credentials"),
+            Requirement::Cluster(Admin)
+        );
+        assert_eq!(of(Method::GET, "/users"), Requirement::Cluster(Admin));
         assert_eq!(of(Method::GET, "/webhook"), Requirement::Cluster(Admin));
         assert_eq!(of(Method::GET, "/mounts"), Requirement::Cluster(Read));
         assert_eq!(of(Method::DELETE, "/mounts/1f"), Requirement::Cluster(Admin));

@@ -188,6 +188,8 @@ impl RowWriter {
             LogBody::SetWebhook(url) => self.set_webhook(url.as_ref())?,
             LogBody::ChangeBackupJob { id, change } => self.change_backup_job(*id, change)?,
             LogBody::SetRestore { path, attempt } => self.set_restore(path, attempt.as_ref())?,
+            LogBody::ChangePeople(next) => self.change_people(next)?,
+            LogBody::NoteUse { token, link, bytes } => self.note_use(*token, *link, *bytes)?,
             LogBody::ObserveTime { reading, state } => self.observe_time(*reading, state),
             LogBody::SetTimeBack => {
                 if self.summary.feature_level >= level::SPACE {

@@ -187,6 +187,10 @@ impl RowWriter {
         &mut self.view.summary.identities
     }
 
+    pub(crate) fn people_mut(&mut self) -> &mut Arc<crate::people::People> {
+        &mut self.view.summary.people
+    }
+
     pub(crate) fn objects_mut(&mut self) -> &mut ObjectState {
         &mut self.view.summary.objects
     }

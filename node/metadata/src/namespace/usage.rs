@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use quorumfs_proto::permissions::LIST;
-use quorumfs_proto::scope::Owner;
+use quorumfs_proto::permissions::User;
 use quorumfs_proto::{FileKind, InodeNumber, Name};
 
 use crate::fault::Failure;
@@ -41,12 +41,12 @@ impl Usage {
 pub struct CountedTrees {
     totals: HashMap<InodeNumber, Usage>,
     /// The directories that this user may not list count as empty.
-    reader: Option<Owner>,
+    reader: Option<User>,
 }
 
 impl CountedTrees {
     /// Returns an empty cache for what `reader` may see.
-    pub fn for_reader(reader: Owner) -> CountedTrees {
+    pub fn for_reader(reader: User) -> CountedTrees {
         CountedTrees {
             totals: HashMap::new(),
             reader: Some(reader),
@@ -105,7 +105,7 @@ impl View {
         let mut left = Vec::new();
         let usage = match counted.totals.get(&directory) {
             Some(known) => *known,
-            None if let Some(reader) = counted.reader
+            None if let Some(reader) = &counted.reader
                 && !self.permits(reader, &self.attributes(directory)?, LIST)? =>
             {
                 Usage::default()

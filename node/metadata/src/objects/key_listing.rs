@@ -44,7 +44,7 @@ struct Level {
 struct Walk<'a> {
     view: &'a View,
     query: &'a KeyQuery,
-    reader: Option<KeyReader>,
+    reader: Option<&'a KeyReader>,
     /// The directories around the position, outermost first.
     levels: Vec<Level>,
     page: KeyPage,
@@ -53,7 +53,7 @@ struct Walk<'a> {
 
 impl View {
     /// Executes [`quorumfs_proto::Query::ListKeys`].
-    pub(crate) fn list_keys(&self, query: &KeyQuery, reader: Option<KeyReader>) -> Result<KeyPage, Failure> {
+    pub(crate) fn list_keys(&self, query: &KeyQuery, reader: Option<&KeyReader>) -> Result<KeyPage, Failure> {
         if !query.base.is_empty() && !query.base.ends_with('/') {
             return Err(FsError::InvalidArgument.into());
         }
@@ -241,7 +241,7 @@ impl Walk<'_> {
     }
 
     fn permits(&self, inode: &Attributes, wanted: u16) -> Result<bool, Failure> {
-        let ask = |reader: KeyReader| self.view.permits(reader.user, inode, wanted);
+        let ask = |reader: &KeyReader| self.view.permits(&reader.user, inode, wanted);
         self.reader.map_or(Ok(true), ask)
     }
 

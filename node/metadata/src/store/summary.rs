@@ -15,6 +15,8 @@ use crate::identities::state::IdentityState;
 use crate::limits::check_feature_level;
 use crate::objects::state::ObjectState;
 use crate::omissions::index::OmissionIndex;
+use crate::people::People;
+use crate::people::tables::PeopleRow;
 use crate::quotas::state::QuotaState;
 use crate::sessions::state::SessionState;
 use crate::snapshots::state::SnapshotCatalog;
@@ -54,6 +56,7 @@ pub(crate) struct Summary {
     pub(crate) identities: IdentityState,
     pub(crate) objects: ObjectState,
     pub(crate) omissions: OmissionIndex,
+    pub(crate) people: Arc<People>,
     pub(crate) quotas: QuotaState,
     pub(crate) scopes: Arc<ScopeIndex>,
     pub(crate) sessions: SessionState,
@@ -81,6 +84,7 @@ impl Summary {
             identities: IdentityState::load(layers)?,
             objects: ObjectState::load(layers)?,
             omissions: OmissionIndex::load(layers)?,
+            people: Arc::new(layers.get::<PeopleRow>(&())?.unwrap_or_default()),
             quotas: QuotaState::load(layers)?,
             scopes: Arc::new(ScopeIndex::load(layers)?),
             snapshots: SnapshotCatalog::load(layers)?,

@@ -68,7 +68,7 @@ single_layout! {
     crate::sessions::mounts::AbsentMount,
     Vec<crate::machines::Use>, crate::machines::Fence,
     crate::snapshots::retention::RetentionRecord,
-    quorumfs_proto::layout::LayoutTable,
+    quorumfs_proto::layout::LayoutTable, crate::people::People, quorumfs_proto::Timestamp,
     quorumfs_proto::scope::Owner, quorumfs_proto::Sha256,
     super::sorted_names::SortedEntry, (InodeNumber, Vec<u8>),
     InodeNumber, quorumfs_proto::SessionId, crate::tokens::tables::ScopeOrigin,

@@ -115,12 +115,8 @@ fn links_have_a_limit_per_token_and_end_with_it() {
     let mut node = Node::at_newest_level(1);
     let share = |node: &mut Node, issuer, id, expires_s| {
         let link = Some(Link {
-            path: Vec::new(),
-            inode: None,
-            readers: Vec::new(),
-            created: Timestamp::default(),
             expires: Timestamp::from_seconds(expires_s),
-            provenance: Default::default(),
+            ..Link::default()
         });
         let (issuer, id) = (TokenId(issuer), TokenId(id));
         node.apply(LogBody::SetLink { issuer, id, link }).result

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::identities::Provenance;
 
 /// A share link. Its secret is a signature that every node can compute, so none is stored.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
     /// The path when the link was created.
     pub path: Vec<Name>,
@@ -21,4 +21,10 @@ pub struct Link {
     pub expires: Timestamp,
     /// The credential that has created it, preceded by that one's creators.
     pub provenance: Provenance,
+    /// The hash of its password as a PHC string, if it has one.
+    pub password: Option<String>,
+    /// For an upload link, the number of bytes that it still accepts.
+    pub upload_bytes_left: Option<u64>,
+    /// When it was last recorded as used.
+    pub last_use: Option<Timestamp>,
 }

@@ -417,7 +417,7 @@ pub fn forbidden_reads(tree: Tree) -> Vec<Query> {
     assert_complete(&past);
     let keys = || Box::new(KeyQuery::new(tree.root, Vec::new()));
     let reader = KeyReader {
-        user: ROOT_USER,
+        user: ROOT_USER.into(),
         granted_depth: 0,
     };
     past.into_iter()

@@ -51,7 +51,16 @@ fn known_paths() -> Vec<String> {
         .iter()
         .flat_map(|top| below.map(|below| format!("{top}{below}")));
     paths
-        .chain(["", "site/.snapshots", "site/closed/.snapshots/early"].map(String::from))
+        .chain(
+            [
+                "",
+                "home",
+                ".snapshots/early",
+                "site/.snapshots",
+                "site/closed/.snapshots/early",
+            ]
+            .map(String::from),
+        )
         .collect()
 }
 
@@ -97,13 +106,17 @@ fn no_route_shows_what_is_closed() {
     let sandbox = Sandbox::light("leaks");
     let cluster = Cluster::builder(&sandbox).nodes(1).s3().guarded().start();
     let (admin, mount) = (cluster.http(1), cluster.mount());
-    fs::create_dir(mount.path("site")).unwrap();
+    let people = "quorumfs group add team --directory site; setfacl -bk site; chmod 00755 site
+        quorumfs user add anna --group team; quorumfs group add other --directory $mark-team
+        quorumfs user add ben --home home/$mark; mkdir -m 777 $mark; chmod 777 $mark-team home/$mark";
+    administer(&cluster, &mount, &format!("exec 2>&1; mark=far-away; {people}"));
     let requests = [
         json!({"scope": "read"}),
         json!({"scope": "write"}),
         json!({"scope": "read", "owner": "2001:2100"}),
         json!({"scope": "write", "owner": "2001:2100", "directory": "site"}),
         json!({"scope": "write", "owner": "2001:2100"}),
+        json!({"scope": "write", "user": "anna"}),
     ];
     let clients = requests.map(|request| Client::with(&cluster, request));
     administer(&cluster, &mount, &format!("mark={MARK}; {TREE}"));
@@ -190,6 +203,12 @@ fn no_route_shows_what_is_closed() {
                 let what = format!("{method} {url} of client {index}");
                 let reply = client.ask(method, url, &[("destination", &format!("/dav/{copy}"))], &body);
                 search(&what, &reply);
+                let is_user = index + 1 == clients.len();
+                assert!(
+                    !is_user || !reply.text().contains("far-away"),
+                    "{what}: {}",
+                    reply.text()
+                );
                 if let Some(token) = reply.header("lock-token") {
                     client
                         .ask("UNLOCK", url, &[("lock-token", token)], "")

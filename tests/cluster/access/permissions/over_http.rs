@@ -1,23 +1,29 @@
 //! The operations of the judge as requests of REST, WebDAV and S3.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use quorumfs_tests::Cluster;
 use quorumfs_tests::http::{Http, Reply};
 use quorumfs_tests::s3::S3;
 use serde_json::{Value, json};
 
+use super::posix::as_member;
 use super::{Operation, Outcome};
+use crate::access::people::Credential;
 use crate::s3::access::{create_token, keys_of, text};
 use crate::s3::multipart;
 
 #[derive(Clone)]
 pub struct Client {
     pub user: (u32, u32),
+    pub groups: Vec<u32>,
     pub id: String,
     pub s3: S3,
+    pub token: Credential,
+    /// What it sends with other requests than those of S3.
+    pub credential: Credential,
     http: Http,
-    bearer: String,
 }
 
 /// Returns the texts between each `begin` and the next `end`.
@@ -42,21 +48,33 @@ impl Client {
     }
 
     /// Creates a token with these fields.
-    pub fn with(cluster: &Cluster<'_>, mut request: Value) -> Client {
-        let s3 = cluster.s3(1);
+    pub fn with(cluster: &Cluster<'_>, request: Value) -> Client {
+        Client::on(cluster, 1, request)
+    }
+
+    /// Like [`Client::with`], for requests to the node `slot`.
+    pub fn on(cluster: &Cluster<'_>, slot: usize, mut request: Value) -> Client {
+        let s3 = cluster.s3(slot);
         (request["name"], request["s3"]) = (json!("client"), json!(true));
         let token = create_token(cluster.http(1), request);
         Client {
             user: (0, 0),
             id: text(&token, "id"),
             s3: s3.with_keys(keys_of(&token)),
-            http: cluster.http(1).clone().without_token(),
-            bearer: format!("Bearer {}", text(&token, "token")),
+            http: cluster.http(slot).clone().without_token(),
+            groups: Vec::new(),
+            token: Credential::token(&token),
+            credential: Credential::token(&token),
         }
     }
 
+    /// Runs `work` in `directory`, with the IDs of this client.
+    pub fn locally<T: Send>(&self, directory: &Path, work: impl FnOnce() -> T + Send) -> T {
+        as_member(self.user, &self.groups, directory, work)
+    }
+
     pub fn ask(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Reply {
-        let headers = [&[("authorization", &*self.bearer)], headers].concat();
+        let headers = [&[(self.credential.0, &*self.credential.1)], headers].concat();
         self.http.ask_with(method, path, &headers, body)
     }
 

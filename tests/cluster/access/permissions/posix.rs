@@ -69,16 +69,26 @@ impl Permissions {
 }
 
 /// Runs `work` in `directory`, on a thread that has only this user and group.
-pub fn as_user<T: Send>((uid, gid): (u32, u32), directory: &Path, work: impl FnOnce() -> T + Send) -> T {
+pub fn as_user<T: Send>(user: (u32, u32), directory: &Path, work: impl FnOnce() -> T + Send) -> T {
+    as_member(user, &[], directory, work)
+}
+
+/// Like [`as_user`], with further `groups`.
+pub fn as_member<T: Send>(
+    (uid, gid): (u32, u32),
+    groups: &[u32],
+    directory: &Path,
+    work: impl FnOnce() -> T + Send,
+) -> T {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             // SAFETY: the call takes no pointers.
             assert_eq!(unsafe { libc::unshare(libc::CLONE_FS) }, 0);
             std::env::set_current_dir(directory).unwrap();
-            // SAFETY: no call reads memory. Unlike their wrappers in libc, they change only this thread.
+            // SAFETY: `groups` has that length. Unlike their wrappers in libc, they change only this thread.
             let results = unsafe {
                 [
-                    libc::syscall(libc::SYS_setgroups, 0, 0),
+                    libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()),
                     libc::syscall(libc::SYS_setresgid, gid, gid, gid),
                     libc::syscall(libc::SYS_setresuid, uid, uid, uid),
                 ]

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use itertools::Itertools as _;
 use jiff::ZonedDateTime;
-use quorumfs_api::access::{CredentialView, MountView, TokenView};
+use quorumfs_api::access::{CredentialView, MountView, PASSWORD_SCOPE, TokenView};
 use quorumfs_api::identities::{
     AuthorityView, CertificateView, RotationAction, RotationRequest, RotationView, TheftsView,
 };
@@ -360,7 +360,12 @@ fn warn_of_theft(node: &Node) -> anyhow::Result<()> {
     }
     complain!("after a theft, the certificates of clients can be renewed only after the switch");
     let tokens: Vec<TokenView> = node.get("/tokens")?;
-    let keys = Vec::from_iter(tokens.iter().filter(|token| !token.mount).map(describe));
+    let keys = Vec::from_iter(
+        tokens
+            .iter()
+            .filter(|token| !token.mount && token.scope != PASSWORD_SCOPE)
+            .map(describe),
+    );
     if !keys.is_empty() {
         complain!(
             "it also ends the S3 keys and share links of these; `quorumfs token s3 ID` then prints new keys:\n  {}",

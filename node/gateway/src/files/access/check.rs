@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorumfs_proto::permissions::{LIST, READ, SEARCH, depends_on_acl, permits};
+use quorumfs_proto::permissions::{LIST, READ, SEARCH, WRITE, depends_on_acl, permits};
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{
     Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Query, Timestamp, XattrName,
@@ -49,8 +49,10 @@ pub(super) struct Seen {
     closed_today: HashMap<InodeNumber, u16>,
     /// The successors of deleted directories.
     namesakes: HashMap<InodeNumber, InodeNumber>,
-    /// The top-level directories that were found to be the token's own.
-    own: HashSet<InodeNumber>,
+    /// The directories that were found to be the token's own, or the user's folders.
+    pub(super) own: HashSet<InodeNumber>,
+    /// The directories that were found to be above the user's folders, with their paths.
+    pub(super) above: HashMap<InodeNumber, Vec<Name>>,
     /// The newest snapshot that is known to be hidden, and the oldest that is known to be visible.
     horizon: (SnapshotId, Option<SnapshotId>),
 }
@@ -87,6 +89,11 @@ impl Access {
     /// Returns the error for missing permissions. It names no path, because the client may not know it.
     pub(crate) fn denial(&self) -> CallError {
         CallError::Denied(match self.caller.rights.user() {
+            Some(_) if self.caller.rights.reach.is_some() => {
+                "permission denied: you can work in your home and your team folders, as far as the owners of the \
+                 files there permit"
+                    .to_string()
+            }
             Some(user) => format!(
                 "permission denied: the token acts as the user {user}; the owner of a file or directory can grant \
                  access with chmod or setfacl"
@@ -97,14 +104,12 @@ impl Access {
 
     /// Whether the request has the `wanted` permissions on `inode`.
     pub(crate) async fn may(&self, inode: &Attributes, wanted: u16) -> Result<bool, CallError> {
-        let own;
-        let users = match &self.caller.rights.actor {
+        let actor = &self.caller.rights.actor;
+        let needs_acl = match actor {
             Actor::Unchecked => return Ok(true),
-            Actor::User(user) => {
-                own = [(Some(user.uid), Some(user.gid))];
-                &own[..]
-            }
-            Actor::Guests { like, .. } => like,
+            _ if self.is_above_reach(inode.inode) => return Ok(wanted & WRITE == 0),
+            Actor::User(user) => depends_on_acl(inode, Some(user.uid)),
+            Actor::Guests { like, .. } => like.iter().any(|(uid, _)| depends_on_acl(inode, *uid)),
         };
         if self
             .seen
@@ -116,15 +121,17 @@ impl Access {
             return Ok(false);
         }
         let mut acl = None;
-        if users.iter().any(|(uid, _)| depends_on_acl(inode, *uid))
-            && let Some(value) = self.access_acl(inode).await?
-        {
+        if needs_acl && let Some(value) = self.access_acl(inode).await? {
             acl = Acl::decode(&value).map_err(CallError::Rejected)?;
         }
-        let is_permitted = |(uid, gid): &(Option<u32>, Option<u32>)| {
-            permits(*uid, |group| Some(group) == *gid, inode, acl.as_ref(), wanted)
-        };
-        Ok(users.iter().all(is_permitted))
+        let acl = acl.as_ref();
+        Ok(match actor {
+            Actor::Unchecked => true,
+            Actor::User(user) => user.may(inode, acl, wanted),
+            Actor::Guests { like, .. } => {
+                (like.iter()).all(|(uid, gid)| permits(*uid, |group| Some(group) == *gid, inode, acl, wanted))
+            }
+        })
     }
 
     /// Fails with 403 unless [`Access::may`] holds.
@@ -145,7 +152,7 @@ impl Access {
 
     /// Whether the request may change the mode and the times of `inode`.
     pub(crate) async fn owns(&self, inode: InodeNumber) -> Result<bool, CallError> {
-        Ok(match self.caller.rights.actor {
+        Ok(match &self.caller.rights.actor {
             Actor::Unchecked => true,
             Actor::User(user) => self.known(inode).await?.uid == user.uid,
             Actor::Guests { .. } => false,
@@ -219,13 +226,14 @@ impl Access {
     }
 
     /// Fails unless the request may learn that `found` is the entry `name` of `parent`: with 404 for a hidden
-    /// snapshot, and with 403 for a top-level entry that is not the token's own.
+    /// snapshot or outside a user's reach, and with 403 for a top-level entry that is not the token's own.
     pub(super) async fn admit(
         &self,
         parent: InodeNumber,
         name: &Name,
         found: &Attributes,
     ) -> Result<(), CallError> {
+        self.require_reached(parent, name, Some(found))?;
         if let Some(token) = self.caller.rights.limited_to
             && parent == InodeNumber::ROOT
         {
@@ -313,14 +321,25 @@ impl Access {
         if rights.home.is_empty() && !rights.is_restricted() {
             return Ok(true);
         }
-        let tops = match rights.limited_to {
-            Some(_) => self.seen.lock().own.clone(),
-            None => [self
-                .ask(Query::resolve(InodeNumber::ROOT, rights.home.to_vec()))
-                .await?
-                .inode]
-            .into(),
-        };
+        if rights.limited_to.is_some() || rights.reach.is_some() {
+            let own = self.seen.lock().own.clone();
+            let was_in_own = self.was_in(&own, directory, snapshot).await?;
+            if !was_in_own || rights.top_depth(&rights.home) > rights.home.len() {
+                return Ok(was_in_own);
+            }
+        }
+        let home = self.ask(Query::resolve(InodeNumber::ROOT, rights.home.to_vec()));
+        self.was_in(&[home.await?.inode].into(), directory, snapshot)
+            .await
+    }
+
+    /// Whether the request could have reached `directory` from one of `tops` at the time of `snapshot`.
+    async fn was_in(
+        &self,
+        tops: &HashSet<InodeNumber>,
+        directory: InodeNumber,
+        snapshot: SnapshotId,
+    ) -> Result<bool, CallError> {
         let mut inode = directory.in_present();
         loop {
             let is_above = inode != directory.in_present();

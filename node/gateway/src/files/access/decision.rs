@@ -11,7 +11,7 @@
 use quorumfs_proto::access::AclDigest;
 use quorumfs_proto::command::{Condition, IfExists, NewInode, NewKind, RenameMode, Target};
 use quorumfs_proto::path_lock::PathLockAction;
-use quorumfs_proto::permissions::{READ, SEARCH, WRITE};
+use quorumfs_proto::permissions::{READ, SEARCH, User, WRITE};
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation};
 
@@ -25,7 +25,7 @@ const STICKY: u16 = 0o1000;
 struct Decision<'a> {
     access: &'a Access,
     /// `None` for a token that is limited to its own directories.
-    user: Option<Owner>,
+    user: Option<&'a User>,
     conditions: Vec<Operation>,
     /// The names that earlier operations of the command remove.
     removed: Vec<(InodeNumber, &'a Name)>,
@@ -112,7 +112,7 @@ impl<'a> Decision<'a> {
                 ..
             } => {
                 self.require_if(matches!(mode, RenameMode::Replace | RenameMode::NoReplace))?;
-                self.require_below_root(*from_parent)?;
+                self.require_within_reach(*from_parent)?;
                 let moved = self.take_name(*from_parent, from_name, true).await?;
                 if let Some(moved) = moved.filter(|moved| moved.kind == FileKind::Directory)
                     && from_parent != to_parent
@@ -207,7 +207,7 @@ impl<'a> Decision<'a> {
         self.require_if(self.user.is_none_or(|user| user.uid == new.uid && !is_device))
     }
 
-    fn require_below_root(&self, target: Target) -> Result<(), CallError> {
+    fn require_within_reach(&self, target: Target) -> Result<(), CallError> {
         if self.access.caller.rights.limited_to.is_some() && target == Target::Inode(InodeNumber::ROOT) {
             return Err(CallError::Denied(
                 "at the top level, this token can only create and delete directories; use a path inside one, or a \
@@ -215,7 +215,7 @@ impl<'a> Decision<'a> {
                     .to_string(),
             ));
         }
-        Ok(())
+        self.require_if(!matches!(target, Target::Inode(inode) if self.access.is_above_reach(inode)))
     }
 
     fn add(&mut self, condition: Operation) {
@@ -227,7 +227,7 @@ impl<'a> Decision<'a> {
     /// Returns the attributes of `target`, and requires that its permissions stay. Returns `None` if none
     /// apply: to a file that the request is building, for example.
     async fn consult(&mut self, target: Target) -> Result<Option<Attributes>, CallError> {
-        self.require_below_root(target)?;
+        self.require_within_reach(target)?;
         let (Some(user), Target::Inode(inode)) = (self.user, target) else {
             return Ok(None);
         };

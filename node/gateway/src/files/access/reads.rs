@@ -215,8 +215,9 @@ impl Access {
             if depth >= granted_depth {
                 self.require(directory, SEARCH).await?;
             }
-            if let Some(found) = found {
-                self.admit(directory.inode, name, found).await?;
+            match found {
+                Some(found) => self.admit(directory.inode, name, found).await?,
+                None => self.require_reached(directory.inode, name, None)?,
             }
             if depth + 1 == lookup.directories.len() {
                 let mut seen = self.seen.lock();
@@ -308,7 +309,8 @@ impl Access {
 
     /// Removes the entries that the request may not see from a page of the directory `inode`.
     async fn retain_admitted(&self, inode: InodeNumber, page: &mut DirectoryPage) -> Result<(), CallError> {
-        if !inode.is_past() && inode != InodeNumber::ROOT {
+        let is_filtered = inode == InodeNumber::ROOT || self.is_above_reach(inode);
+        if !inode.is_past() && !is_filtered {
             return Ok(());
         }
         for entry in std::mem::take(&mut page.entries) {
@@ -318,7 +320,7 @@ impl Access {
                 Ok(()) => page.entries.push(entry),
                 // A restore would take any other missing entry for a deleted one.
                 Err(CallError::Denied(_) | CallError::Rejected(FsError::NotFound | FsError::Stale))
-                    if inode.is_list() || inode == InodeNumber::ROOT => {}
+                    if inode.is_list() || is_filtered => {}
                 Err(error) => return Err(error),
             }
         }
@@ -328,10 +330,15 @@ impl Access {
     /// Returns a page of S3 keys, without those that the permissions in the listed tree hide.
     pub(crate) async fn keys(&self, query: KeyQuery) -> Result<KeyPage, CallError> {
         let rights = &self.caller.rights;
-        let reader = rights.user().filter(|_| self.has_actors()).map(|user| KeyReader {
-            user,
-            granted_depth: rights.granted_depth(),
-        });
+        // The leader knows no reach. An empty path begins at an inode that has been checked.
+        let granted_depth = match &rights.reach {
+            Some(reach) if query.from == InodeNumber::ROOT => {
+                reach.depth_of(&query.path).ok_or_else(|| self.denial())?
+            }
+            _ => rights.granted_depth(),
+        };
+        let user = rights.user().filter(|_| self.has_actors()).cloned();
+        let reader = user.map(|user| KeyReader { user, granted_depth });
         if reader.is_none() && rights.is_restricted() && !query.path.is_empty() {
             self.object(query.from, query.path.clone()).await?;
         }
@@ -385,7 +392,7 @@ impl Access {
     /// Returns the extended attributes with their values. As on a mount, those of users need read permission.
     pub(crate) async fn xattrs(&self, of: &Attributes) -> Result<Xattrs, CallError> {
         let mut all = self.xattrs_to_keep(of).await?;
-        if !all.is_empty() && !self.may(of, READ).await? {
+        if !all.is_empty() && (self.is_above_reach(of.inode) || !self.may(of, READ).await?) {
             all.retain(|(name, _)| !name.as_bytes().starts_with(b"user."));
         }
         Ok(all)
@@ -428,6 +435,9 @@ impl Access {
     }
 
     pub(crate) async fn quota(&self, inode: InodeNumber) -> Result<Quota, CallError> {
+        if self.is_above_reach(inode) {
+            return Err(self.denial());
+        }
         self.require_on(inode, LIST).await?;
         self.call(|filesystem| async move { filesystem.quota(inode).await })
             .await
@@ -437,7 +447,7 @@ impl Access {
     /// least `depth` components deep. A version that the request may not read counts as missing.
     pub(crate) async fn versions(&self, path: &[Name], depth: usize) -> Result<Vec<Version>, CallError> {
         let rights = &self.caller.rights;
-        let depth = depth.max(rights.top_depth().min(path.len()));
+        let depth = depth.max(rights.top_depth(path).min(path.len()));
         let mut versions = self.ask(Query::versions(path.to_vec(), depth as u16)).await?;
         for version in versions.iter_mut().filter(|version| version.found.is_some()) {
             let is_visible = if rights.is_restricted() {

@@ -291,7 +291,7 @@ impl Protection {
         }
         let mut own = new.clone();
         own.attributes.uid = user.uid;
-        if gid != user.gid {
+        if !user.is_in(gid) {
             own.attributes.gid = self.access.owner_in(&self.access.known(parent).await?).gid;
         }
         if own.attributes.gid != gid {

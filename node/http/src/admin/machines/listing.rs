@@ -21,7 +21,7 @@ use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_proto::{MachineId, Timestamp};
 
 use crate::admin::shares::COMMON_TOKEN;
-use crate::admin::{blocking, certificates, mounts, parts, refusal, tokens};
+use crate::admin::{blocking, certificates, mounts, parts, refusal, token_views};
 
 /// A credential that exists.
 struct Credential {
@@ -61,7 +61,9 @@ impl Credential {
             "admin" => "administrator",
             _ => "client",
         };
+        // A user chooses the names of API tokens.
         let is_unnamed = token.invited
+            || (token.user.is_some() && !token.mount)
             || token.name.starts_with(WORKER_INVITATION)
             || [RESTORE_TOKEN_NAME, COMMON_TOKEN].contains(&token.name.as_str());
         let guess = (!is_unnamed).then(|| named_after(&token.name).to_string());
@@ -119,7 +121,7 @@ impl Inventory {
         let authority = view.identities().authority.as_ref().map(|ca| ca.fingerprint);
         let read = move || {
             Ok((
-                tokens::all_tokens(&view)?,
+                token_views::all_tokens(&view)?,
                 view.machine_uses()?,
                 view.machine_fences()?,
             ))

@@ -20,6 +20,7 @@ use crate::apply::writer::RowWriter;
 use crate::command::{ApplyResult, Effects, SessionKey};
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{CONFINED_SESSIONS_MAX, LINKS_MAX, TOKEN_SESSIONS_MAX, TOKENS_MAX, level};
+use crate::people::tables::LastUses;
 use crate::store::overlay::KeyRange;
 use crate::tables::{Chunks, OpenUntilToken, SessionKeys, Sessions, Tokens};
 use crate::tokens::links::Link;
@@ -46,6 +47,7 @@ impl RowWriter {
                 self.remove::<Links>(&key);
             }
             self.remove_existing::<ContactKeys>(&id)?;
+            self.remove_existing::<LastUses>(&id)?;
             return Ok(self.drop_unused_provenance(id)?);
         };
         let others = self.collect_keys::<Tokens>(KeyRange::ALL, TOKENS_MAX)?;

@@ -1,0 +1,209 @@
+//! `quorumfs user`: adds, lists and removes users, and exports them for a Samba server.
+//!
+//! Only a link or an export goes to standard output, so that scripts can use it.
+
+use std::collections::BTreeSet;
+use std::io::IsTerminal as _;
+
+use anyhow::ensure;
+use bytesize::ByteSize;
+use clap::Subcommand;
+use itertools::Itertools as _;
+use quorumfs_api::access::{LINK_SCOPE, TokenView};
+use quorumfs_api::people::{GroupView, PasswordLink, RemovedUser, UserRequest, UserView};
+use quorumfs_api_client::{Node, json_of, present};
+use quorumfs_local::local_time::shown;
+use quorumfs_local::output::{complain, confirm, print, printable, say, text_table};
+use reqwest::Method;
+
+use crate::credentials;
+use crate::values::{account_name, to_minutes};
+
+#[derive(Debug, Subcommand)]
+pub enum UserAction {
+    /// Add a user with a private home, and print the link with which that person chooses a password.
+    Add {
+        /// The name with which the person logs in.
+        #[arg(value_parser = account_name)]
+        name: String,
+        /// A group to join. It may be repeated.
+        #[arg(long = "group", value_name = "GROUP", value_delimiter = ',', value_parser = account_name)]
+        groups: Vec<String>,
+        /// The user ID, such as that on an earlier server. By default, it is above all that are in use.
+        #[arg(long)]
+        uid: Option<u32>,
+        /// The primary group ID. By default, it equals the user ID.
+        #[arg(long)]
+        gid: Option<u32>,
+        /// The home, which is created if necessary [default: home/NAME].
+        #[arg(long, value_name = "DIRECTORY")]
+        home: Option<String>,
+        /// The maximum size of the home, such as 100GiB.
+        #[arg(long, value_name = "SIZE")]
+        quota: Option<ByteSize>,
+    },
+    /// List the users.
+    List,
+    /// End a user's password and logins, and print a link for choosing another.
+    Password {
+        /// The user.
+        #[arg(value_parser = account_name)]
+        name: String,
+    },
+    /// Remove a user. The password, tokens, S3 keys, share links and mounts end, and the files stay.
+    Remove {
+        /// The user.
+        #[arg(value_parser = account_name)]
+        name: String,
+        /// Hand the share links in common team folders to this user, so that they keep working.
+        #[arg(long, value_name = "USER", value_parser = account_name)]
+        links_to: Option<String>,
+        /// Do not ask before share links end.
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Print the users and groups for systemd-sysusers, which gives them the same IDs on a Samba server.
+    Export,
+}
+
+pub fn run(node: &Node, action: Option<&UserAction>, json: bool) -> anyhow::Result<()> {
+    match action.unwrap_or(&UserAction::List) {
+        UserAction::List => present(&node.json("/users")?, json, list),
+        UserAction::Add {
+            name,
+            groups,
+            uid,
+            gid,
+            home,
+            quota,
+        } => {
+            let request = UserRequest {
+                name: name.clone(),
+                groups: groups.iter().cloned().collect(),
+                uid: *uid,
+                gid: *gid,
+                home: home.clone(),
+                quota_bytes: quota.map(|size| size.as_u64()),
+            };
+            present(&node.post("/users", &request)?, json, |link: PasswordLink| {
+                complain!(
+                    "added {name}, with the ID {} and the home /{}",
+                    link.user.uid,
+                    printable(&link.user.home)
+                );
+                show_link(&link);
+                complain!(
+                    "if you use Samba, give its server the output of `quorumfs user export` with `systemd-sysusers -`, and \
+                     run `smbpasswd -a {name}` there"
+                );
+            })
+        }
+        UserAction::Password { name } => {
+            let link = json_of(node.send(&Method::POST, &format!("/users/{name}/password"))?)?;
+            present(&link, json, |link| show_link(&link))
+        }
+        UserAction::Remove { name, links_to, yes } => {
+            if links_to.is_none() && !yes && std::io::stdin().is_terminal() {
+                confirm_end_of_links(node, name)?;
+            }
+            let query = links_to
+                .as_ref()
+                .map_or_default(|heir| format!("?links_to={heir}"));
+            let removed = json_of(node.send(&Method::DELETE, &format!("/users/{name}{query}"))?)?;
+            present(&removed, json, |removed| report_removal(name, &removed))
+        }
+        UserAction::Export => {
+            print(&sysusers(
+                &node.get::<Vec<_>>("/users")?,
+                &node.get::<Vec<_>>("/groups")?,
+            ));
+            Ok(())
+        }
+    }
+}
+
+fn show_link(link: &PasswordLink) {
+    complain!(
+        "send this link only to {}, who chooses a password with it. It works once, until {}",
+        link.user.name,
+        shown(&link.expires)
+    );
+    say!("{}", link.url);
+    if let Some(warning) = &link.warning {
+        complain!("{warning}");
+    }
+}
+
+fn lines(tokens: &[TokenView]) -> String {
+    let line = |token| format!("\n  {}", printable(&credentials::of_token(token).text));
+    tokens.iter().map(line).collect()
+}
+
+fn confirm_end_of_links(node: &Node, name: &str) -> anyhow::Result<()> {
+    let mut links: Vec<TokenView> = node.get("/tokens")?;
+    links.retain(|link| link.scope == LINK_SCOPE && link.user.as_deref() == Some(name));
+    if !links.is_empty() {
+        complain!("{name} has share links:{}", lines(&links));
+        let question = "They end, unless you hand them over with --links-to USER.";
+        ensure!(confirm(question)?, "nothing was changed");
+    }
+    Ok(())
+}
+
+fn report_removal(name: &str, removed: &RemovedUser) {
+    say!(
+        "{name} is removed. The files stay, also those in /{}.",
+        printable(&removed.home)
+    );
+    for (heading, tokens) in [("Ended:", &removed.ended), ("Handed over:", &removed.handed_over)] {
+        if !tokens.is_empty() {
+            say!("{heading}{}", lines(tokens));
+        }
+    }
+    say!("If you use Samba, run `smbpasswd -x {name}; pkill -u {name}; userdel {name}` on its server.");
+}
+
+fn list(users: Vec<UserView>) {
+    if users.is_empty() {
+        return say!("There are no users; `quorumfs user add` adds one.");
+    }
+    let rows = users.into_iter().map(
+        |UserView {
+             user,
+             password,
+             last_use,
+         }| {
+            let groups = user.groups.iter().join(",");
+            [
+                user.name,
+                format!("{}:{}", user.uid, user.gid),
+                password,
+                to_minutes(last_use.as_deref()),
+                if groups.is_empty() { "-".into() } else { groups },
+                format!("/{}", user.home),
+            ]
+        },
+    );
+    print(&text_table(
+        ["NAME", "ID", "PASSWORD", "USED", "GROUPS", "HOME"],
+        rows,
+    ));
+}
+
+/// Returns the lines of sysusers.d(5). The users cannot log in to that machine. Samba shares no home of a user whose
+/// home is `/`, the default.
+fn sysusers(users: &[UserView], groups: &[GroupView]) -> String {
+    let mut lines = Vec::from_iter(
+        groups
+            .iter()
+            .map(|group| format!("g {} {}\n", group.name, group.gid)),
+    );
+    let mut gids = BTreeSet::from_iter(groups.iter().map(|group| group.gid));
+    for UserView { user, .. } in users {
+        let name = &user.name;
+        lines.extend(gids.insert(user.gid).then(|| format!("g {name} {}\n", user.gid)));
+        lines.push(format!("u {name} {}:{} - /nonexistent\n", user.uid, user.gid));
+        lines.extend(user.groups.iter().map(|group| format!("m {name} {group}\n")));
+    }
+    lines.concat()
+}

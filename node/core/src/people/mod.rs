@@ -1,0 +1,70 @@
+//! Changes the users and groups from any member.
+//!
+//! Invariant: a change is decided on a state that includes all acknowledged ones, and is committed only if no
+//! other came between.
+
+pub mod rules;
+
+use std::time::Duration;
+
+use quorumfs_metadata::people::People;
+use quorumfs_node_cluster::administration::{AdminError, AdminRequest, ask_leader};
+use quorumfs_node_cluster::replication::Context;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
+use quorumfs_proto::FsError;
+use quorumfs_runtime::Retry;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Long enough for an election.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A change of the users and groups.
+pub type Change<'a> = dyn Fn(&mut People) -> Result<(), ApiError> + Sync + 'a;
+
+/// Commits `change`, which must be idempotent, because it is repeated if a response is lost. The caller has
+/// checked the feature level.
+pub async fn update(context: &Context, change: &Change<'_>) -> Result<(), ApiError> {
+    let retry = Retry::every(RETRY_INTERVAL).within(TIMEOUT);
+    loop {
+        let reason = match context.catch_up().await {
+            Err(reason) => reason,
+            Ok(()) => {
+                let Some(next) = decide(context, change)? else {
+                    return Ok(());
+                };
+                match ask_leader(context, AdminRequest::ChangePeople(next), TIMEOUT).await {
+                    Ok(_) => {
+                        // If this fails, this node only learns of the change a little later.
+                        let _ = context.catch_up().await;
+                        return Ok(());
+                    }
+                    Err(AdminError::Rejected(FsError::NoSpace)) => {
+                        return Err(ErrorCode::TooManyTokens
+                            .because("each user needs a token, and the cluster has the maximum number")
+                            .hint("revoke one first"));
+                    }
+                    Err(AdminError::Rejected(_)) => "other changes of the users keep coming first".into(),
+                    Err(error) => error.to_string(),
+                }
+            }
+        };
+        if !retry.again().await {
+            return Err(ApiError::unavailable(reason));
+        }
+    }
+}
+
+/// Returns the next state, unless `change` has no effect.
+fn decide(context: &Context, change: &Change<'_>) -> Result<Option<People>, ApiError> {
+    let view = context.view();
+    let mut present = People::clone(&view.people());
+    for user in present.users.values_mut() {
+        user.tokens
+            .retain(|id, _| view.mount_token(*id).is_some() || !matches!(view.token(*id), Ok(None)));
+    }
+    let mut next = present.clone();
+    change(&mut next)?;
+    let is_changed = next != present;
+    next.epoch += 1;
+    Ok(is_changed.then_some(next))
+}

@@ -1,0 +1,129 @@
+//! `/users` and `/groups`, and their restore from a backup.
+//!
+//! Invariant: a directory that has files is given to nobody whose IDs were not chosen for it.
+
+mod groups;
+mod users;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use quorumfs_api::errors;
+use quorumfs_api::people::{SavedPeople, SavedUser};
+use quorumfs_metadata::people::{Group, Holding, Password, People, User};
+use quorumfs_node_core::node::{Components, Node};
+use quorumfs_node_core::people::{rules, update};
+use quorumfs_node_core::token_text::TokenText;
+use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_gateway::files::json_body::json_body;
+use quorumfs_proto::level;
+use quorumfs_proto::scope::Owner;
+use tokio::sync::{Mutex, MutexGuard};
+use utoipa_axum::router::UtoipaMethodRouterExt as _;
+use utoipa_axum::routes;
+
+use super::leader::confirmed_view;
+use super::tokens::{directory, require_level};
+use super::{RequestBody, blocking, parts, refusal};
+use crate::people::user_view;
+
+/// The size limit of the users and groups in a backup.
+const SAVED_BYTES_MAX: usize = 1 << 20;
+
+pub(super) fn routes() -> super::Routes {
+    let limit = axum::extract::DefaultBodyLimit::max(SAVED_BYTES_MAX);
+    super::Routes::new()
+        .merge(users::routes())
+        .merge(groups::routes())
+        .routes(routes!(restore).layer(limit))
+}
+
+/// Returns the present users and groups, and the turn to add one. Two requests would choose the same ID.
+async fn begin_addition(parts: &Components) -> Result<(Arc<People>, MutexGuard<'static, ()>), ApiError> {
+    static TURN: Mutex<()> = Mutex::const_new(());
+    require_level(parts, level::USERS, "knows no users").await?;
+    let turn = TURN.lock().await;
+    Ok((confirmed_view(parts).await?.people(), turn))
+}
+
+/// Returns the `given` ID, or one that no user, group, token or file has.
+async fn id_or_new(parts: &Components, given: Option<u32>) -> Result<u32, ApiError> {
+    if let Some(id) = given {
+        return Ok(id);
+    }
+    let view = parts.context.view();
+    blocking(move || {
+        let mut in_use = view.ids_in_use(rules::CHOSEN_IDS.end).map_err(refusal)?;
+        let mut owners = Vec::from_iter(
+            view.mount_tokens()
+                .into_iter()
+                .map(|(_, token)| token.scope.owner),
+        );
+        for (id, _) in view.tokens().map_err(refusal)? {
+            owners.push(view.token_owner(id).map_err(refusal)?);
+        }
+        in_use.extend(
+            owners
+                .into_iter()
+                .flatten()
+                .flat_map(|owner| [owner.uid, owner.gid]),
+        );
+        rules::choose_id(&view.people(), in_use)
+    })
+    .await?
+}
+
+/// Returns a user with a new account, and without a password.
+fn new_user(saved: &SavedUser) -> Result<User, ApiError> {
+    let account = TokenText::random().id;
+    Ok(User {
+        owner: Owner {
+            uid: saved.uid,
+            gid: saved.gid,
+        },
+        groups: saved.groups.clone(),
+        home: directory(&saved.home)?,
+        account,
+        password: Password::default(),
+        tokens: BTreeMap::from([(account, Holding::Account)]),
+    })
+}
+
+/// Adds the users and groups of a backup, without passwords. Their directories are not changed.
+#[utoipa::path(
+    put,
+    path = "/restores/people",
+    tag = "snapshots",
+    request_body = SavedPeople,
+    responses(
+        (status = 204, description = "They all exist"),
+        (status = 404, description = "A user is a member of an unknown group"),
+        (status = 409, description = "Somebody else has one of the names or IDs, so none was added"),
+        errors::NoLeader,
+    )
+)]
+async fn restore(State(node): State<Arc<Node>>, body: RequestBody) -> Result<StatusCode, ApiError> {
+    let saved: SavedPeople = json_body(body, r#"{"users": [], "groups": []}"#)?;
+    let parts = parts(&node)?;
+    let _turn = begin_addition(parts).await?;
+    update(&parts.context, &|people| {
+        for group in &saved.groups {
+            let (gid, path) = (group.gid, group.directory.as_deref());
+            let directory = path.map(directory).transpose()?;
+            rules::add_group(people, &group.name, &Group { gid, directory })?;
+        }
+        for user in &saved.users {
+            let present = people.users.get(&user.name);
+            if present.is_none_or(|present| user_view(&user.name, present) != *user) {
+                rules::add_user(people, &user.name, &new_user(user)?)?;
+            }
+        }
+        people.former_users.extend(saved.former_users.clone());
+        people.former_groups.extend(saved.former_groups.clone());
+        Ok(())
+    })
+    .await?;
+    Ok(StatusCode::NO_CONTENT)
+}

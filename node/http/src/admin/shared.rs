@@ -1,0 +1,287 @@
+//! `/shared`: serves share links to anybody who has one, and its password.
+//!
+//! A program sends the password as that of `Authorization: Basic`. The response has a cookie that stands for
+//! it, because a browser cannot add a header to a download.
+
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::http::header::{SET_COOKIE, WWW_AUTHENTICATE};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{AppendHeaders, IntoResponse as _, Response};
+use axum::{Json, Router};
+use headers::authorization::{Authorization, Basic};
+use headers::{Cookie, HeaderMapExt as _};
+use quorumfs_api::access::SharedPage;
+use quorumfs_api::errors;
+use quorumfs_metadata::{Link, TokenId};
+use quorumfs_node_cluster::administration::AdminRequest;
+use quorumfs_node_core::node::Node;
+use quorumfs_node_gateway::connections::is_navigation;
+use quorumfs_node_gateway::files::Gateway;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
+use quorumfs_node_gateway::files::path::decode_names;
+use quorumfs_node_gateway::rest::share::{
+    Inbox, Part, Share, ShareKind, Shared, invalid_link, link_is_full, part_in,
+};
+use quorumfs_proto::{FsError, Name};
+use subtle::ConstantTimeEq as _;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::leader::call_leader;
+use super::{blocking, parts, refusal};
+use crate::authorization::Authorizer;
+use crate::authorization::derived::ValidLink;
+use crate::authorization::passwords::Client;
+use crate::pages;
+
+pub(super) const PREFIX: &str = "/shared/";
+const COOKIE_NAME: &str = "quorumfs_link";
+/// The least that an upload counts, so that a link cannot create any number of empty files.
+const UPLOAD_BYTES_MIN: u64 = 4096;
+
+/// The dependencies of the handlers.
+pub(super) struct Links {
+    node: Arc<Node>,
+    authorizer: Arc<Authorizer>,
+    gateway: Gateway,
+}
+
+/// Returns the route that serves links. It is separate, because the layers of the other routes rewrite JSON
+/// responses.
+pub fn link_routes(node: Arc<Node>, authorizer: Arc<Authorizer>, gateway: Gateway) -> Router {
+    OpenApiRouter::new()
+        .routes(routes!(download, upload))
+        .with_state(Arc::new(Links {
+            node,
+            authorizer,
+            gateway,
+        }))
+        .into()
+}
+
+/// Splits the path of a request into the link's grant and the rest.
+fn split(head: &Parts) -> (&str, &str) {
+    let link = head.uri.path().strip_prefix(PREFIX).unwrap_or_default();
+    link.split_once('/').unwrap_or((link, ""))
+}
+
+impl Links {
+    async fn admit(&self, head: &Parts) -> Result<(Share, ValidLink), ApiError> {
+        let parsed = head.uri.path().strip_prefix(PREFIX).and_then(Share::parse);
+        let (share, signature) = parsed.ok_or_else(invalid_link)?;
+        let valid = self.authorizer.admit_link(&share, &signature).await?;
+        Ok((share, valid))
+    }
+
+    /// Fails with 401 unless the request has the link's password, if there is one. Returns the cookie to set.
+    async fn unlock(&self, head: &Parts, valid: &ValidLink) -> Result<Option<String>, ApiError> {
+        if is_unlocked(head, valid) {
+            return Ok(None);
+        }
+        let (client, hash) = (
+            Client::of(&head.headers, &head.extensions),
+            valid.link.password.as_deref(),
+        );
+        let message = match head.headers.typed_get::<Authorization<Basic>>() {
+            Some(given)
+                if self
+                    .authorizer
+                    .passwords
+                    .verify(client, hash, given.password())
+                    .await? =>
+            {
+                let secure = if self.authorizer.is_encrypted {
+                    "; Secure"
+                } else {
+                    ""
+                };
+                let (value, (grant, _)) = (&valid.unlocked, split(head));
+                return Ok(Some(format!(
+                    "{COOKIE_NAME}={value}; Path={PREFIX}{grant}; HttpOnly; SameSite=Lax{secure}"
+                )));
+            }
+            Some(_) => "the password is wrong",
+            None => "this link has a password",
+        };
+        // The page has a query, and a prompt of its own.
+        let challenge = match head.uri.query() {
+            Some(_) => "Bearer",
+            None => r#"Basic realm="QuorumFS: any name, and the link's password", charset="UTF-8""#,
+        };
+        Err(ErrorCode::PasswordRefused
+            .because(message)
+            .hint("ask the link's sender for it; with curl, add `-u :PASSWORD`")
+            .header(WWW_AUTHENTICATE, HeaderValue::from_static(challenge)))
+    }
+
+    async fn serve(&self, request: Request) -> Result<Response, ApiError> {
+        let (head, body) = request.into_parts();
+        let (share, valid) = self.admit(&head).await?;
+        let part = part_in(head.uri.query())?;
+        let is_download = share.kind == ShareKind::File && is_unlocked(&head, &valid);
+        if is_navigation(&head.headers) && part.is_none() && !is_download {
+            let headers = [
+                ("referrer-policy", "same-origin"),
+                ("x-robots-tag", "noindex"),
+                ("vary", "accept"),
+            ];
+            return Ok((headers, pages::page().await).into_response());
+        }
+        let cookie = AppendHeaders(
+            self.unlock(&head, &valid)
+                .await?
+                .map(|cookie| (SET_COOKIE, cookie)),
+        );
+        let ValidLink { rights, link, .. } = valid;
+        if let Some(id) = share.id {
+            let (context, issuer) = (&parts(&self.node)?.context, TokenId(share.issuer));
+            (self.node.sightings()).note_use(context, issuer, Some(TokenId(id)), link.last_use);
+        }
+        if share.kind == ShareKind::Upload {
+            let page = SharedPage {
+                kind: "upload",
+                upload_bytes_left: link.upload_bytes_left,
+                ..SharedPage::default()
+            };
+            return match part {
+                Some((Part::Listing, _)) => Ok((cookie, Json(page)).into_response()),
+                _ => Err(ErrorCode::NotPermitted
+                    .because("this link only accepts files")
+                    .hint("open it in a browser, or run `curl -T FILE LINK`")),
+            };
+        }
+        let shared = Shared {
+            inode: link.inode,
+            readers: link.readers,
+        };
+        let part = part.unwrap_or((Part::Download, Vec::new()));
+        let request = Request::from_parts(head, body);
+        let response = self
+            .gateway
+            .serve_share(share, shared, rights, part, request)
+            .await?;
+        Ok((cookie, response).into_response())
+    }
+
+    /// Returns the present path of the directory of an upload link, unless that was deleted.
+    async fn inbox_path(&self, link: Link) -> Result<Option<Vec<Name>>, ApiError> {
+        let Some(inode) = link.inode else {
+            return Ok(Some(link.path));
+        };
+        let view = parts(&self.node)?.context.view();
+        let path = blocking(move || view.directory_path(inode, &link.path)).await?;
+        path.map_err(|fault| refusal(fault.into()))
+    }
+}
+
+fn is_unlocked(head: &Parts, valid: &ValidLink) -> bool {
+    let cookies = head.headers.typed_get::<Cookie>();
+    let shown = cookies.as_ref().and_then(|cookies| cookies.get(COOKIE_NAME));
+    valid.link.password.is_none()
+        || shown.is_some_and(|shown| shown.as_bytes().ct_eq(valid.unlocked.as_bytes()).into())
+}
+
+/// Downloads a shared file, or a shared directory as a tar archive.
+///
+/// The link is the only credential, apart from its password. A browser gets a page for a directory. Ranges and
+/// conditions work as in `/download/{path}`. Each parameter takes a path below the shared directory.
+#[utoipa::path(
+    method(get, head),
+    path = "/shared/{*link}",
+    tag = "files",
+    params(
+        ("link" = String, Path, description = "The rest of the link that `POST /shares/{path}` returned"),
+        ("file" = Option<String>, Query, description = "Download this file"),
+        ("zip" = Option<String>, Query, description = "Download this directory as a ZIP archive"),
+        ("list" = Option<String>, Query, description = "Describe this directory, or the link"),
+    ),
+    responses(
+        (status = 200, description = "The file, archive or listing", content(
+            (Vec<u8> = "application/octet-stream"), (SharedPage = "application/json"),
+        )),
+        (status = 206, description = "The requested range", body = Vec<u8>, content_type = "application/octet-stream"),
+        (status = 304, description = "The file has not changed"),
+        (status = 400, description = "A path is invalid"),
+        (status = 401, description = "The password is missing or wrong"),
+        (status = 403, description = "The link is invalid or only for uploads, or it or its token was revoked"),
+        (status = 404, description = "The file or directory no longer exists"),
+        (status = 410, description = "The link has expired"),
+        (status = 412, description = "The file has a different version"),
+        (status = 416, description = "The range is outside the file"),
+        (status = 429, description = "Too many wrong passwords have come from this address"),
+        errors::NoQuorum,
+    )
+)]
+pub(super) async fn download(State(links): State<Arc<Links>>, request: Request) -> Response {
+    let is_browser = is_navigation(request.headers());
+    match links.serve(request).await {
+        // The recipient of a link should not have to read JSON.
+        Err(error) if is_browser && matches!(error.status.as_u16(), 403 | 404 | 410) => (
+            error.status,
+            format!("Sorry, {error}. Ask the sender for a new link.\n"),
+        )
+            .into_response(),
+        result => result.into_response(),
+    }
+}
+
+/// Stores the body as a new file, through an upload link.
+///
+/// If the name is taken, the file gets another. The response does not tell.
+#[utoipa::path(
+    put,
+    path = "/shared/{*link}",
+    tag = "files",
+    params(("link" = String, Path, description = "The rest of the upload link, followed by the name of the file")),
+    request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The content of the file"),
+    responses(
+        (status = 201, description = "The file is stored on a quorum"),
+        (status = 400, description = "The name or a header is invalid"),
+        (status = 401, description = "The password is missing or wrong"),
+        (status = 403, description = "The link is invalid or not for uploads, or its directory cannot take the file"),
+        (status = 410, description = "The link has expired"),
+        (status = 413, description = "The file is larger than what the link still accepts"),
+        (status = 415, description = "The body is a multipart form"),
+        (status = 429, description = "Too many wrong passwords have come from this address"),
+        errors::NoQuorum,
+    )
+)]
+pub(super) async fn upload(
+    State(links): State<Arc<Links>>,
+    request: Request,
+) -> Result<StatusCode, ApiError> {
+    let (head, body) = request.into_parts();
+    let (share, valid) = links.admit(&head).await?;
+    links.unlock(&head, &valid).await?;
+    let ValidLink { rights, link, .. } = valid;
+    let (Some(bytes_left), Some(id)) = (link.upload_bytes_left, share.id) else {
+        return Err(ErrorCode::NotPermitted.because("this link accepts no files"));
+    };
+    let [name] = &decode_names(split(&head).1)?[..] else {
+        return Err(ErrorCode::InvalidPath.because("append one file name to the link, without a folder"));
+    };
+    let inode = link.inode;
+    let path = links.inbox_path(link).await?;
+    let path = path.filter(|path| rights.top_depth(path) <= path.len() && path.starts_with(&rights.home));
+    let inbox = Inbox {
+        path: path.ok_or_else(invalid_link)?,
+        inode,
+        bytes_left,
+    };
+    let request = Request::from_parts(head, body);
+    let delivery = links.gateway.receive_shared(inbox, rights, name, request).await?;
+    // This also ends an upload whose link has been revoked meanwhile.
+    let bytes = delivery.bytes.max(bytes_left.clamp(1, UPLOAD_BYTES_MIN));
+    let counted = AdminRequest::NoteUse(TokenId(share.issuer), Some(TokenId(id)), bytes);
+    call_leader(&links.node, counted)
+        .await?
+        .map_err(|error| match error {
+            FsError::FileTooLarge => link_is_full(),
+            _ => invalid_link(),
+        })?;
+    delivery.store().await?;
+    Ok(StatusCode::CREATED)
+}

@@ -1,0 +1,268 @@
+//! Hashes and verifies the passwords of users and of share links, with Argon2id.
+//!
+//! Invariants:
+//! - At most [`HASHES_MAX`] hashes are computed at a time, at a low priority.
+//! - A wrong password delays only the next attempts from the same client, so nobody can lock a user out from
+//!   elsewhere.
+//! - No guess is answered faster than by a hash. A client that guesses wrong loses its cached result.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use argon2::Argon2;
+use argon2::password_hash::phc::PasswordHash;
+use argon2::password_hash::{PasswordHasher as _, PasswordVerifier as _};
+use axum::http::header::RETRY_AFTER;
+use axum::http::{Extensions, HeaderMap, HeaderValue};
+use icu_normalizer::ComposingNormalizerBorrowed;
+use parking_lot::Mutex;
+use quick_cache::sync::Cache;
+use quorumfs_node_gateway::connections::{Activity, ClientAddress};
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
+use quorumfs_proto::Sha256;
+use subtle::ConstantTimeEq as _;
+use tokio::sync::{OwnedMutexGuard, Semaphore, oneshot};
+use tokio::time::sleep;
+
+const CHARACTERS_MIN: usize = 8;
+const BYTES_MAX: usize = 256;
+/// Each takes 19 MiB of memory.
+const HASHES_MAX: usize = 2;
+const NICENESS: libc::c_int = 10;
+/// After a wrong password, its client waits this long for the next attempt.
+const CLIENT_PAUSE: Duration = Duration::from_secs(1);
+/// The part of that pause which applies to all clients behind one address, because any can claim to be a
+/// proxy.
+const ADDRESS_PAUSE: Duration = Duration::from_millis(100);
+/// The time for which an attempt waits for its turn.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+/// WebDAV clients send the password with every request, so a correct one is remembered for this long.
+const CACHE_TIME: Duration = Duration::from_mins(5);
+const CACHED_MAX: usize = 4096;
+
+/// The sender of a password.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Client {
+    address: Option<ClientAddress>,
+    /// The address that a proxy reports.
+    forwarded: Option<ClientAddress>,
+}
+
+impl Client {
+    pub(crate) fn of(headers: &HeaderMap, extensions: &Extensions) -> Client {
+        let last = |list: &HeaderValue| {
+            list.to_str()
+                .ok()?
+                .rsplit(',')
+                .next()?
+                .trim()
+                .parse::<IpAddr>()
+                .ok()
+        };
+        let forwarded = headers.get_all("x-forwarded-for").iter().next_back();
+        Client {
+            address: extensions
+                .get::<Arc<Activity>>()
+                .map(|connection| connection.address()),
+            forwarded: forwarded.and_then(last).map(ClientAddress::from),
+        }
+    }
+}
+
+/// Those whose attempts take turns.
+#[derive(PartialEq, Eq, Hash)]
+enum Queue {
+    Client(Client),
+    Address(Option<ClientAddress>),
+}
+
+/// The state of a node's password checks.
+pub(crate) struct Passwords {
+    hashes: Arc<Semaphore>,
+    queues: Mutex<HashMap<Queue, Weak<tokio::sync::Mutex<()>>>>,
+    /// By client and hash: a digest of the correct password, and when it was verified.
+    verified: Cache<(Client, String), (Sha256, Instant)>,
+}
+
+impl Default for Passwords {
+    fn default() -> Passwords {
+        Passwords {
+            hashes: Arc::new(Semaphore::new(HASHES_MAX)),
+            queues: Mutex::default(),
+            verified: Cache::new(CACHED_MAX),
+        }
+    }
+}
+
+/// Keyboards differ in how they compose accents.
+fn normalized(password: &str) -> String {
+    ComposingNormalizerBorrowed::new_nfc()
+        .normalize(password)
+        .into_owned()
+}
+
+fn new_hash(password: &str) -> String {
+    let hashed = Argon2::default().hash_password_with_salt(password.as_bytes(), &rand::random::<[u8; 16]>());
+    hashed.expect("the salt and the parameters are valid").to_string()
+}
+
+/// Takes as long without a `hash`, so that the time does not tell which users exist.
+fn matches(hash: &str, password: &str) -> bool {
+    match PasswordHash::new(hash) {
+        Ok(hash) => Argon2::default()
+            .verify_password(password.as_bytes(), &hash)
+            .is_ok(),
+        Err(_) => std::hint::black_box(new_hash(password)).is_empty(),
+    }
+}
+
+impl Passwords {
+    /// Runs `work` on a thread of its own, because the priority of a thread cannot be raised again.
+    async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let permit = self.hashes.clone().acquire_owned().await;
+        let (sender, result) = oneshot::channel();
+        let started = std::thread::Builder::new()
+            .name("password".into())
+            .spawn(move || {
+                // SAFETY: the call takes no pointers. On Linux, it affects only this thread.
+                unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS) };
+                let _ = sender.send(work());
+                drop(permit);
+            });
+        started.map_err(|error| ApiError::unavailable(format!("cannot start a thread: {error}")))?;
+        result
+            .await
+            .map_err(|_| ApiError::internal("cannot hash a password"))
+    }
+
+    /// Returns the hash of a new `password`, which must not match the `earlier` hash.
+    pub(crate) async fn hash(&self, password: &str, earlier: Option<String>) -> Result<String, ApiError> {
+        let password = normalized(password);
+        if password.chars().count() < CHARACTERS_MIN || password.len() > BYTES_MAX {
+            return Err(ErrorCode::InvalidPassword.because(format!(
+                "a password must have at least {CHARACTERS_MIN} characters, and at most {BYTES_MAX} bytes"
+            )));
+        }
+        let hashing = self.compute(move || {
+            let is_new = earlier.is_none_or(|earlier| !matches(&earlier, &password));
+            is_new.then(|| new_hash(&password))
+        });
+        let repeated = || ErrorCode::InvalidPassword.because("choose another password than your last one");
+        hashing.await?.ok_or_else(repeated)
+    }
+
+    /// Whether `password` matches `hash`. Fails with 429 if the client has too many attempts waiting.
+    pub(crate) async fn verify(
+        self: &Arc<Self>,
+        client: Client,
+        hash: Option<&str>,
+        password: &str,
+    ) -> Result<bool, ApiError> {
+        let (hash, password) = (hash.unwrap_or_default().to_string(), normalized(password));
+        let digest = Sha256::of([hash.as_str(), &password].concat().as_bytes());
+        let key = (client, hash.clone());
+        if self.is_verified(&key, digest) {
+            return Ok(true);
+        }
+        let turn = tokio::time::timeout(WAIT_MAX, self.turn(Queue::Client(client))).await;
+        let turn = turn.map_err(|_| too_many_attempts())?;
+        if self.is_verified(&key, digest) {
+            return Ok(true);
+        }
+        let shared = tokio::time::timeout(WAIT_MAX, self.turn(Queue::Address(client.address))).await;
+        let shared = shared.map_err(|_| too_many_attempts())?;
+        let passwords = self.clone();
+        // This is a task, so that a client cannot skip its pause by disconnecting.
+        let attempt = quorumfs_runtime::spawn(async move {
+            let is_correct = passwords.compute(move || matches(&hash, &password)).await?;
+            if is_correct {
+                passwords.verified.insert(key, (digest, Instant::now()));
+            } else {
+                sleep(ADDRESS_PAUSE).await;
+                drop(shared);
+                sleep(CLIENT_PAUSE - ADDRESS_PAUSE).await;
+            }
+            drop(turn);
+            Ok(is_correct)
+        });
+        attempt
+            .await
+            .map_err(|error| ApiError::internal(error.to_string()))?
+    }
+
+    fn is_verified(&self, key: &(Client, String), digest: Sha256) -> bool {
+        let is_same =
+            |(known, at): (Sha256, Instant)| at.elapsed() < CACHE_TIME && known.0.ct_eq(&digest.0).into();
+        let is_verified = self.verified.get(key).is_some_and(is_same);
+        if !is_verified {
+            self.verified.remove(key);
+        }
+        is_verified
+    }
+
+    async fn turn(&self, queue: Queue) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut queues = self.queues.lock();
+            queues.get(&queue).and_then(Weak::upgrade).unwrap_or_else(|| {
+                let new = Arc::default();
+                queues.retain(|_, lock| lock.strong_count() > 0);
+                queues.insert(queue, Arc::downgrade(&new));
+                new
+            })
+        };
+        lock.lock_owned().await
+    }
+}
+
+fn too_many_attempts() -> ApiError {
+    ErrorCode::TooManyAttempts
+        .because("too many wrong passwords have come from your address")
+        .hint("try again in a minute, and look for a program that still has an old password")
+        .header(RETRY_AFTER, HeaderValue::from(WAIT_MAX.as_secs()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn client(host: u8) -> Client {
+        Client {
+            address: Some(IpAddr::from([10, 0, 0, host]).into()),
+            forwarded: None,
+        }
+    }
+
+    #[tokio::test]
+    async fn guesses_delay_only_their_sender_and_never_hit_the_cache() {
+        let passwords = Arc::new(Passwords::default());
+        let hash = passwords.hash("caf\u{e9} au lait", None).await.unwrap();
+        passwords
+            .hash("cafe\u{301} au lait", Some(hash.clone()))
+            .await
+            .unwrap_err();
+        passwords.hash("short", None).await.unwrap_err();
+        let verify = async |host, password| {
+            passwords
+                .verify(client(host), Some(&hash), password)
+                .await
+                .unwrap()
+        };
+        assert!(verify(1, "cafe\u{301} au lait").await);
+        assert_eq!(passwords.verified.len(), 1);
+
+        let guesser = passwords.turn(Queue::Client(client(1))).await;
+        let mut guess = std::pin::pin!(verify(1, "wrong"));
+        assert!(futures::poll!(&mut guess).is_pending());
+        assert_eq!(passwords.verified.len(), 0);
+        assert!(verify(2, "caf\u{e9} au lait").await);
+        let began = Instant::now();
+        drop(guesser);
+        assert!(!guess.await && began.elapsed() >= CLIENT_PAUSE);
+        assert!(!passwords.verify(client(3), None, "").await.unwrap());
+    }
+}
