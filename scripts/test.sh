@@ -152,6 +152,8 @@ install_tools() {
     step "installing samba" apt_install --no-install-recommends samba samba-vfs-modules
   fi
   install_missing smbclient:smbclient
+  { command -v ffmpeg && command -v git-annex; } >/dev/null ||
+    step "installing ffmpeg and git-annex" apt_install --no-install-recommends ffmpeg git-annex
   if ! command -v promtool >/dev/null; then
     echo "installing promtool"
     # Extract only the binary from Debian's package, so that no service is started.

@@ -27,25 +27,32 @@ export function Section({ title, list, empty, head, row, children }) {
     ${list.length ? html`<table><tr>${head}<th aria-label="Actions"></th></tr>${list.map(row)}</table>` : html`<p class="soft">${empty}</p>`}`}</section>`;
 }
 
-/** @param {{ quota?: Quota } & Callbacks} props */
-export function SetQuota({ quota, onDone, onClose }) {
-  const shown = quota && quota.bytes !== null ? bytes(quota.bytes) : '';
+/**
+ * Changes only the limits that are edited, because the size in its field is rounded, and others may change the quota meanwhile.
+ * @param {{ quota?: Quota, quotas: Quota[] } & Callbacks} props
+ */
+export function SetQuota({ quota, quotas, onDone, onClose }) {
+  const [edits, setEdits] = useState({ path: quota?.path ?? decoded(permitted.home) });
+  const edit = (/** @type {{ target: HTMLInputElement }} */ { target }) => setEdits({ ...edits, [target.name]: target.value });
+  const names = edits.path.split('/').filter(Boolean), path = names.join('/'), isOwn = (/** @type {Quota} */ one) => one.path === path;
+  const shown = quotas.find(isOwn);
   const save = async (/** @type {FormData} */ form) => {
-    const names = (quota?.path ?? String(form.get('path'))).split('/').filter(Boolean), path = names.join('/');
     // The browser would resolve dots, and send the request elsewhere.
-    if (names.some(name => name === '.' || name === '..')) throw new ApiError(400, { message: 'enter a path without . or ..' });
-    // The size in the field is rounded, so it counts only if it was edited.
-    const size = textIn(form, 'bytes'), url = `/quota/${encoded(path)}`;
-    const limits = { bytes: quota && size === shown ? quota.bytes : parseSize(size), inodes: numberIn(form, 'inodes') };
-    const removes = quota?.has_quota && limits.bytes === null && limits.inodes === null;
+    if (names.includes('.') || names.includes('..')) throw new ApiError(400, { message: 'enter a path without . or ..' });
+    const url = `/quota/${encoded(path)}`, present = (await get(`/quotas/${encoded(path)}`)).find(isOwn);
+    const limits = {
+      bytes: 'bytes' in edits ? parseSize(textIn(form, 'bytes')) : present?.bytes ?? null,
+      inodes: 'inodes' in edits ? numberIn(form, 'inodes') : present?.inodes ?? null,
+    };
+    const removes = present?.has_quota && limits.bytes === null && limits.inodes === null;
     await (removes ? call('DELETE', url) : put(url, limits));
     onDone(`The quota of /${path} was ${removes ? 'removed' : 'set'}.`);
   };
   return html`<${FormDialog} title=${quota ? `Quota of /${quota.path}` : 'Set a quota'} verb="Save" action=${save} onClose=${onClose}>
-    ${!quota && html`<${Field} label="Directory" name="path" defaultValue=${decoded(permitted.home)} required autofocus />`}
-    <${Field} label="Size, such as 100 GiB" name="bytes" defaultValue=${shown} placeholder="Unlimited" />
-    <${Field} label="Files and directories" name="inodes" type="number" min="0" defaultValue=${quota?.inodes ?? ''} placeholder="Unlimited" />
-    ${quota?.has_quota && html`<p class="soft">Empty both fields to remove the quota.</p>`}</${FormDialog}>`;
+    ${!quota && html`<${Field} label="Directory" name="path" value=${edits.path} onInput=${edit} required autofocus />`}
+    <${Field} label="Size, such as 100 GiB" name="bytes" value=${edits.bytes ?? (shown?.bytes == null ? '' : bytes(shown.bytes))} onInput=${edit} onChange=${edit} placeholder="Unlimited" />
+    <${Field} label="Files and directories" name="inodes" type="number" min="0" value=${edits.inodes ?? shown?.inodes ?? ''} onInput=${edit} onChange=${edit} placeholder="Unlimited" />
+    ${shown?.has_quota && html`<p class="soft">Empty both fields to remove the quota.</p>`}</${FormDialog}>`;
 }
 
 /**
@@ -90,7 +97,9 @@ export function NewToken(callbacks) {
     return { value: token, warning, advice: mount ? html`Paste it into <code>quorumfs join DIRECTORY</code>.`
       : link && html`To let a colleague log in, send this link instead: <input aria-label="Login link" readonly value=${link} onFocus=${selectAll} />` };
   };
-  return html`<${Issue} title="New token" label="Token" create=${create} ...${callbacks}><${TokenFields} mount=${mount} scope="read" />
+  return html`<${Issue} title="New token" label="Token" create=${create} ...${callbacks}>
+    ${permitted.isOpen && html`<p class="bad">This node runs with --open, so everybody reaches all files without a token. Tokens restrict nobody here.</p>`}
+    <${TokenFields} mount=${mount} scope="read" />
     <${Checkbox} label="For mounting, instead of HTTP and S3" checked=${mount} onChange=${() => setMount(!mount)} /></${Issue}>`;
 }
 

@@ -52,13 +52,14 @@ function Directories({ quotas, tokens, show }) {
     return html`<tr key=${path}>
       <td class="name"><${Link} href=${`/browse/${path && `${encoded(path)}/`}`}>/${path}</${Link}>${' '}
         ${quota.counting && html`<span class="tag">counting</span>`}<br /><small>${holders > 0 && counted(holders, 'token')}</small></td>
-      <td class="number"><${Usage} label="Size" used=${quota.used_bytes} limit=${quota.bytes} format=${bytes} /></td>
+      <td class="number"><${Usage} label="Size" used=${quota.used_bytes} limit=${quota.bytes} format=${bytes} />
+        ${quota.inodes !== null && html`<small class="narrow">${number(quota.used_inodes)} of ${counted(quota.inodes, 'file')}</small>`}</td>
       <td class="number when"><${Usage} label="Files" used=${quota.used_inodes} limit=${quota.inodes} format=${number} /></td>
-      <td><${AdminButton} class="plain" aria-label=${`Quota of /${path}`} onClick=${() => show(SetQuota, { quota })}>Quota</${AdminButton}></td></tr>`;
+      <td><${AdminButton} class="plain" aria-label=${`Quota of /${path}`} onClick=${() => show(SetQuota, { quota, quotas })}>Quota</${AdminButton}></td></tr>`;
   };
   return html`<${Section} title="Directories" list=${quotas} row=${row} empty="No directory has a quota or a mount token."
     head=${html`<th>Directory</th><th class="number">Size</th><th class="number when">Files</th>`}>
-    <${AdminButton} onClick=${() => show(SetQuota)}>Set a quota</${AdminButton}></${Section}>`;
+    <${AdminButton} onClick=${() => show(SetQuota, { quotas })}>Set a quota</${AdminButton}></${Section}>`;
 }
 
 /** @param {Token} token */
@@ -119,7 +120,10 @@ function Machines({ machines, show }) {
       <td>${machine.id && html`<button class="plain" aria-label=${`${verb} ${machine.names[0]}`}
         onClick=${() => show(FenceMachine, { machine })}>${verb}</button>`}</td></tr>`;
   };
-  return html`<${Section} title="Machines" list=${machines} row=${row} empty="No machine is known."
+  // The list also has each token that no program of ours has used, because a stolen machine may have it.
+  const isMachine = (/** @type {Machine} */ { id, roles, credentials }) => id
+    || roles.some(role => !['client', 'administrator'].includes(role)) || credentials.some(({ kind }) => kind !== 'token');
+  return html`<${Section} title="Machines" list=${Array.isArray(machines) ? machines.filter(isMachine) : machines} row=${row} empty="No machine is known."
     head=${html`<th>Machine</th><th class="number when">ID</th><th class="number">Last contact</th>`} />`;
 }
 

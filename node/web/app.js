@@ -10,7 +10,7 @@ import { UploadList, uploads } from './uploads.js';
 import { Guest } from './guest.js';
 import { ChoosePassword, Login, followLink } from './login.js';
 import { Link } from './widgets.js';
-import { call, learnWhatIsPermitted, permitted, whenLoginIsNeeded } from './node.js';
+import { call, isAboveFolders, learnWhatIsPermitted, permitted, whenLoginIsNeeded } from './node.js';
 
 function App({ linkProblem }) {
   const [, setUrl] = useState(location.href);
@@ -37,7 +37,7 @@ function App({ linkProblem }) {
       ${permitted.hasToken && html`<button class="plain" onClick=${logOut}>Log out</button>`}
     </header>
     <${page} />
-    <${UploadList} />
+    <${UploadList} folder=${page === Browser && !isAboveFolders(currentView().folder) ? currentView().folder : undefined} />
     ${needsLogin && html`<${Login} problem=${linkProblem} onClose=${() => setNeedsLogin(false)} />`}`;
 }
 

@@ -45,16 +45,17 @@ const ownerOf = entry => `${permitted.userNames[entry.uid] ?? entry.uid}:${permi
 function Actions({ entries, usage, show }) {
   const download = html`<${Download} url=${downloadUrl(entries, usage)} />`;
   if (entries.some(entry => isAboveFolders(`${entry.url}/`))) return download;
-  const isFixed = entries.some(entry => isAboveFolders(entry.url));
+  const isFixed = entries.some(entry => isAboveFolders(entry.url)), arePlain = entries.every(entry => entry.isFolder || entry.kind === 'file');
+  const copy = arePlain && html`<button onClick=${() => show(Copy, entries)}>Copy</button>`;
   return html`${download}
-    ${entries.length === 1 && (entries[0].isFolder || entries[0].kind === 'file') && html`<button onClick=${() => show(Share, entries)}>Share</button>`}
+    ${entries.length === 1 && arePlain && html`<button onClick=${() => show(Share, entries)}>Share</button>`}
     ${entries.length === 1 && html`<button onClick=${() => show(Versions, entries)}>Earlier versions</button>`}
     ${permitted.mayWrite && entries.length === 1 && isPast(entries[0]) && html`<button onClick=${() => show(Restore, entries)}>Restore</button>`}
-    ${permitted.mayWrite && isPast(entries[0]) && html`<button onClick=${() => show(Copy, entries)}>Copy</button>`}
+    ${permitted.mayWrite && isPast(entries[0]) && copy}
     ${permitted.mayWrite && !isFixed && !isPast(entries[0]) && html`
       ${entries.length === 1 && html`<button onClick=${() => show(Rename, entries)}>Rename</button>`}
       <button onClick=${() => show(Move, entries)}>Move</button>
-      <button onClick=${() => show(Copy, entries)}>Copy</button>
+      ${copy}
       <button class="danger" onClick=${() => show(Delete, entries)}>Delete</button>`}`;
 }
 

@@ -4,6 +4,7 @@
 import { html, useEffect, useRef, useState } from './preact.js';
 import { FormDialog } from './widgets.js';
 import { currentView, inSnapshot, isPast, withNames } from './listing.js';
+import { uploads } from './uploads.js';
 import { bytes, call, counted, decoded, explained, get, number, permitted, ApiError } from './node.js';
 
 /** Maximum number of concurrent requests. It is below the browser's connection limit, so that progress can still be polled. */
@@ -16,13 +17,14 @@ const were = (entries, done) => `${titled(entries)} ${entries.length === 1 ? 'wa
 const parentOf = url => url.replace(/[^/]+\/?$/, '');
 const taken = name => new ApiError(409, { message: `There is already something named ${name}.` });
 
-const NameField = ({ label, value }) => html`<input name="name" aria-label=${label} placeholder=${label} defaultValue=${value} required autofocus pattern="(?!\\.\\.?$)[^\\/]+" title="A name without a slash" />`;
+const NameField = ({ label, value }) => html`<input name="name" aria-label=${label} placeholder=${label} defaultValue=${value} required autofocus pattern="(?!\\.\\.?$|\\s+$)[^\\/]+" title="A name without a slash, and not only of spaces" />`;
 
 /** Moves or copies an entry to the percent-encoded path `to`. Fails if the destination exists. */
 async function transfer(method, entry, to) {
   try {
     await call(method, `/dav/${entry.url}`, { headers: { Destination: `${location.origin}/dav/${to}`, Overwrite: 'F' }, keepalive: true });
   } catch (error) { throw error.status === 412 ? taken(decoded(to.split('/').pop())) : error; }
+  if (method === 'MOVE' && entry.isFolder) uploads.redirect(`${entry.url}/`, `${to}/`);
 }
 
 /** Returns a function that applies an action to each entry, and a progress bar. One failure does not stop the other entries. */
@@ -66,18 +68,26 @@ export function Rename({ entries: [entry], onChanged, onClose }) {
   return html`<${FormDialog} title=${`Rename ${entry.name}`} verb="Rename" action=${rename} onClose=${onClose}><${NameField} label="New name" value=${entry.name} /></${FormDialog}>`;
 }
 
-export function Delete({ entries, usage, onChanged, onClose }) {
+/** Describes what `entry` contains at this moment. */
+async function presentSize(entry) {
+  if (entry.kind === 'file') return bytes(Number((await call('HEAD', `/download/${entry.url}`)).headers.get('Content-Length')));
+  if (!entry.isFolder) return entry.kind.replace('_', ' ');
+  // Unlike the count, a listing makes mounts commit what they have just written.
+  await call('GET', `/files?prefix=${entry.url}/`);
+  const { total } = await get(`/usage/${entry.url}`, { headers: { 'Cache-Control': 'max-age=0' } });
+  return `${counted(total.files, 'file')}, ${bytes(total.bytes)}`;
+}
+
+export function Delete({ entries, onChanged, onClose }) {
+  const [sizes, setSizes] = useState(null), shown = entries.slice(0, NAMES_SHOWN);
+  useEffect(() => { Promise.all(shown.map(entry => presentSize(entry).catch(() => 'size unknown'))).then(setSizes); }, []);
   const [each, progress] = useEach(entries, onChanged), hasFolders = entries.some(entry => entry.isFolder);
   const remove = entry => call('DELETE', `/${entry.isFolder ? 'dav' : 'upload'}/${entry.url}`, { keepalive: true });
   const what = entries.length > 1 ? `These items will be deleted${hasFolders ? ', including the contents of folders' : ''}.`
     : hasFolders ? 'The folder and everything in it will be deleted.' : 'The file will be deleted.';
-  const size = entry => {
-    const below = usage.of(entry);
-    return below ? `${counted(below.files, 'file')}, ${bytes(below.bytes)}` : entry.isFolder ? 'folder' : bytes(entry.size);
-  };
-  return html`<${FormDialog} title=${`Delete ${titled(entries)}?`} verb="Delete" danger action=${() => each(remove, were(entries, 'deleted'))} onClose=${onClose}>
+  return html`<${FormDialog} title=${`Delete ${titled(entries)}?`} verb="Delete" danger action=${() => each(remove, were(entries, 'deleted'))} isWaiting=${!sizes} onClose=${onClose}>
     <p>${what} <b>Only items that are in a snapshot can be restored</b>, under “Deleted”.</p>
-    <ul>${entries.slice(0, NAMES_SHOWN).map(entry => html`<li>${entry.name} <span class="soft">(${size(entry)})</span></li>`)}
+    <ul>${shown.map((entry, at) => html`<li>${entry.name} <span class="soft">(${sizes?.[at] ?? 'counting…'})</span></li>`)}
       ${entries.length > NAMES_SHOWN && html`<li>and ${number(entries.length - NAMES_SHOWN)} more</li>`}</ul>${progress}</${FormDialog}>`;
 }
 

@@ -165,6 +165,26 @@ function VerifyFile({ nodes, onClose }) {
     <div class="row end"><button onClick=${onClose}>Close</button></div></${Dialog}>`;
 }
 
+const AUDIT_POLL_MS = 1000;
+const AUDIT_OUTCOMES = {
+  agreed: 'the metadata of this node matches that of the majority',
+  contradicted: 'the metadata of this node differs from that of the majority, and is being rebuilt',
+  undecided: 'no majority agrees, because too few nodes responded or their metadata differs',
+};
+
+/** Starts an audit, and passes its progress and result to `setNote`. */
+async function audit(setNote) {
+  const before = await get('/repair/audit');
+  await call('POST', '/repair/audit');
+  setNote('The metadata audit has started.');
+  const poll = async () => {
+    const report = await get('/repair/audit').catch(() => null);
+    if (!report?.outcome || report.index === before?.index) return void setTimeout(poll, AUDIT_POLL_MS);
+    setNote(`The audit has ended: ${AUDIT_OUTCOMES[report.outcome]}.${report.different.length ? ` Different from this node: node ${report.different.join(', ')}.` : ''}`);
+  };
+  poll();
+}
+
 function Actions({ nodes, removes, layout, onClose }) {
   const [asks, setAsks] = useState(null), [note, setNote] = useState('');
   const close = () => { setAsks(null); onClose(); };
@@ -181,7 +201,7 @@ function Actions({ nodes, removes, layout, onClose }) {
       action=${async () => { await post('/recovery/sync'); setNote('This node is checking for missing chunks.'); }}>
       <p>This node checks that it has every chunk that it should store, and fetches any that are missing. The check also runs automatically when needed.</p></${FormDialog}>`}
     ${asks === 'audit' && html`<${FormDialog} title="Audit metadata?" verb="Audit" onClose=${close}
-      action=${async () => { await call('POST', '/repair/audit'); setNote('The metadata audit has started.'); }}>
+      action=${() => audit(setNote)}>
       <p>All nodes compute a digest of their metadata. A node whose digest differs from the majority's rebuilds its metadata from its peers.</p></${FormDialog}>`}
     ${removes && html`<${FormDialog} title=${`Remove ${nameOf(removes)}?`} verb="Remove" danger action=${remove} onClose=${close}>
       <p>The other nodes first fetch the replicas that they take over. ${capitalized(nameOf(removes))} then leaves the cluster and can be shut down. A smaller cluster may keep fewer replicas and survive fewer failures.</p>

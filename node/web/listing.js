@@ -11,6 +11,8 @@ export const PAGES_MAX = 200;
 const FOUND_MAX = 500, SEARCH_S_MAX = 20;
 /** Uploads that finish within this interval share one reload of the listing. */
 const STORED_MS = 500;
+/** A visible folder is listed again after this pause, or after this multiple of the time that it took, whichever is longer. */
+const REFRESH_MS = 3000, REFRESH_FACTOR = 20;
 
 /**
  * Parses the current URL. `folder` is empty or ends in a slash. It is percent-encoded, because names need not be UTF-8.
@@ -83,18 +85,28 @@ async function search({ folder, find }, signal) {
   return { entries, total: entries.length, isPartial: Boolean(next) };
 }
 
+/** Keeps the entries through an outage, and keeps their identity if they are unchanged, so that their sizes are not counted again. */
+function updated(before, next) {
+  const keeps = before.url === next.url && (next.problem ? !(next.status < 500) : JSON.stringify(before.entries) === JSON.stringify(next.entries));
+  return keeps ? { total: before.total, ...next, entries: before.entries } : next;
+}
+
 /** Returns the listing for the current `url`, and a function that reloads it. */
 export function useListing(url) {
   const [known, setKnown] = useState({}), running = useRef();
   const load = async () => {
     running.current?.abort();
-    const { signal } = running.current = new AbortController(), view = currentView();
+    const { signal } = running.current = new AbortController(), view = currentView(), began = performance.now();
     let result;
     try {
       result = view.find ? await search(view, signal) : await list(view, signal);
       result.entries = withNames(result.entries);
-    } catch (error) { result = { problem: explained(error), hint: error.hint }; }
-    if (!signal.aborted) setKnown({ url: view.url, ...result });
+    } catch (error) { result = { problem: explained(error), hint: error.hint, status: error.status }; }
+    if (signal.aborted) return;
+    setKnown(before => updated(before, { url: view.url, ...result }));
+    if (view.find || result.status === 401) return;
+    const refresh = () => signal.aborted || (document.hidden ? document.addEventListener('visibilitychange', refresh, { once: true, signal }) : load());
+    setTimeout(refresh, Math.max(REFRESH_MS, result.problem ? 0 : REFRESH_FACTOR * (performance.now() - began)));
   };
   useEffect(() => { load(); }, [url]);
   useEffect(() => {

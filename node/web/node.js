@@ -77,12 +77,13 @@ export function time(moment) {
  * `folders` are those of its `user`, in the same form.
  */
 export const permitted = {
-  home: '', mayWrite: true, mayAdminister: true, seesCluster: true, hasToken: false,
+  home: '', mayWrite: true, mayAdminister: true, seesCluster: true, hasToken: false, isOpen: false,
   user: '', hasPassword: false, folders: /** @type {string[]} */ ([]), userNames: {}, groupNames: {},
 };
 export async function learnWhatIsPermitted() {
   // Without a token this request fails, but a login may not be needed: the node may be open or accept a client certificate.
-  const token = await fetch('/login', { cache: 'no-store' }).then(response => response.ok && response.json(), () => null);
+  const response = await fetch('/login', { cache: 'no-store' }).catch(() => null), token = response?.ok && await response.json();
+  permitted.isOpen = response?.status === 404;
   const folder = path => path && `${encoded(path)}/`;
   if (token) Object.assign(permitted, {
     home: folder(token.directory), mayWrite: token.scope !== 'read', mayAdminister: token.scope === 'admin', seesCluster: !token.directory && !token.user, hasToken: true,

@@ -7,14 +7,23 @@ import { inSnapshot, isPast, withNames } from './listing.js';
 import { Preview } from './preview.js';
 import { bytes, counted, decoded, explained, get, isAboveFolders, number, permitted, post, time } from './node.js';
 
-const nameOf = url => decoded(url.split('/').pop()) || 'Files';
+const NAME_BYTES_MAX = 255;
+
+const nameOf = url => decoded(url.split('/').pop()) || 'the whole filesystem';
+
+/** Returns `name` with `mark` before its extension, shortened to the longest possible name. */
+function marked(name, mark, isFolder) {
+  const [, stem, ending = ''] = isFolder ? [name, name] : name.match(/^(.+?)((?:\.tar)?\.[^.]{1,16})?$/s), end = ` (${mark})${ending}`;
+  const encoder = new TextEncoder(), { read } = encoder.encodeInto(stem, new Uint8Array(NAME_BYTES_MAX - encoder.encode(end).length));
+  return stem.slice(0, read) + end;
+}
 
 /** Loads the versions of a path from the snapshots. Each is a listing entry plus `seen`, the time of its snapshot. */
-function usePast(url) {
+function usePast(url, query = '') {
   const [past, setPast] = useState({});
   const entries = versions => withNames(versions.map(({ entry, snapshot, is_present }) => ({ ...entry, seen: snapshot.time, isPresent: is_present })));
   useEffect(() => {
-    get(`/versions/${url}`).then(
+    get(`/versions/${url}${query}`).then(
       found => setPast({ ...found, versions: entries(found.versions), deleted: entries(found.deleted) }),
       error => setPast({ problem: explained(error) }));
   }, [url]);
@@ -46,11 +55,13 @@ export function Versions({ entries: [entry], ...rest }) {
 }
 
 export function Deleted({ entries: [{ url }], ...rest }) {
-  const { deleted, deleted_total: total, problem } = usePast(url);
-  const label = entry => html`<b class=${entry.isFolder && 'folder'}>${entry.name}</b><br />
+  const { deleted, deleted_total: total, deleted_is_partial: isPartial, problem } = usePast(url, '?recursive=true');
+  const below = entry => decoded(inSnapshot(entry.url).url).split('/').slice(url ? url.split('/').length : 0).join('/');
+  const label = entry => html`<b class=${entry.isFolder && 'folder'}>${below(entry)}</b><br />
     <small>${sizeOf(entry)}, last seen ${time(entry.seen)}. <button class="link" onClick=${() => rest.show(Versions, [entry])}>Earlier versions</button></small>`;
   return html`<${List} title=${`Deleted or moved from ${nameOf(url)}`} versions=${deleted} problem=${problem} label=${label}
-    none="The snapshots contain no deleted items for this folder." more=${total > deleted?.length && `The last ${number(deleted.length)} of ${number(total)}`} ...${rest} />`;
+    none=${isPartial ? 'No deleted items were found so far.' : 'The snapshots contain no deleted items for this folder or its subfolders.'}
+    more=${isPartial ? 'This folder is too large to be searched completely. Try a subfolder.' : total > deleted?.length && `The last ${number(deleted.length)} of ${number(total)}`} ...${rest} />`;
 }
 
 /** Describes what a restore would change, from its dry run. Returns null until that has ended. */
@@ -71,8 +82,7 @@ function useForecast(url, request, isNeeded) {
 /** Restores an entry whose URL leads into a snapshot. */
 export function Restore({ entries: [entry], onChanged, onClose }) {
   const { url, snapshot, depth } = inSnapshot(entry.url), name = nameOf(url), { exists, problem } = usePast(url);
-  const [, stem, ending = ''] = entry.isFolder ? [name, name] : name.match(/^(.+?)(\.[^.]+)?$/s);
-  const beside = `${stem} (${snapshot})${ending}`, hasBeside = url && `${url}/` !== permitted.home && !isAboveFolders(url);
+  const beside = marked(name, snapshot, entry.isFolder), hasBeside = url && `${url}/` !== permitted.home && !isAboveFolders(url);
   const [keepsBoth, setKeepsBoth] = useState(false);
   const to = keepsBoth ? decoded(url.replace(/[^/]+$/, '')) + beside : null;
   const forecast = useForecast(url, { snapshot, depth, to }, entry.isFolder);
@@ -80,10 +90,11 @@ export function Restore({ entries: [entry], onChanged, onClose }) {
     const done = await post(`/restore/${url}`, { snapshot, depth, to });
     const skipped = done.excluded.length ? ` Skipped (excluded from snapshots): /${done.excluded.join(', /')}.` : '';
     const suspended = (done.public_buckets ?? []).filter(bucket => !bucket.served).map(bucket => ` The public bucket /${bucket.path} is not served; "quorumfs public list" shows why.`).join('');
-    onChanged(`${to ? beside : name} was restored as of ${time(done.snapshot.time)}: ${counted(done.entries, 'entry', 'entries')}, ${bytes(done.bytes)}.${skipped}${suspended}`);
+    onChanged(`${to ? beside : url ? name : 'The whole filesystem'} was restored as of ${time(done.snapshot.time)}: ${counted(done.entries, 'entry', 'entries')}, ${bytes(done.bytes)}.${skipped}${suspended}`);
   };
   if (exists === undefined && !problem) return null;
-  return html`<${FormDialog} title=${`Restore ${name}?`} verb="Restore" action=${restore} isWaiting=${entry.isFolder && !forecast} onClose=${onClose}>
+  return html`<${FormDialog} title=${`Restore ${name}?`} verb="Restore" danger=${!url} action=${restore} isWaiting=${entry.isFolder && !forecast} onClose=${onClose}>
+    ${!url && html`<p class="bad">This concerns the files of all users, applications and volumes. Everything that was added since is removed, and every later change is undone.</p>`}
     <p>It will be restored as it was ${entry.seen ? `at ${time(entry.seen)}` : `in the snapshot ${snapshot}`}.</p>
     ${exists !== false && html`
       <label class="choice"><input type="radio" name="place" checked=${!keepsBoth} onChange=${() => setKeepsBoth(false)} /><span>Replace the current version${entry.isFolder && ' and remove entries added since'}. The replaced version remains available under “Earlier versions”.</span></label>

@@ -40,7 +40,7 @@ export const Checkbox = ({ label, ...input }) => html`<label class="choice check
 /** @param {Callbacks} props */
 export function Create({ onDone, onClose }) {
   const create = async (/** @type {FormData} */ form) => {
-    const created = await post('/snapshots', { name: form.get('name') || null });
+    const created = await post('/snapshots', { name: String(form.get('name')).trim() || null });
     onDone(`The snapshot ${created.name} was created.`);
   };
   return html`<${FormDialog} title="New snapshot" verb="Create" action=${create} onClose=${onClose}>
@@ -60,7 +60,7 @@ export function Delete({ snapshot, onDone, onClose }) {
 
 /** @param {{ snapshot: Snapshot } & Callbacks} props */
 export function Lock({ snapshot, onDone, onClose }) {
-  const [days, setDays] = useState('');
+  const [days, setDays] = useState(''), daysMin = Math.max(1, Math.ceil((Date.parse(snapshot.locked_until ?? '') - Date.now()) / DAY_MS) || 0);
   const lock = async (/** @type {FormData} */ form) => {
     const response = await put(`${urlOf(snapshot)}/lock`, { days: Number(days), allow_long: form.has('long') });
     onDone(`The snapshot ${snapshot.name} is locked until ${time((await response.json()).locked_until)}.`);
@@ -68,9 +68,10 @@ export function Lock({ snapshot, onDone, onClose }) {
   return html`<${FormDialog} title=${`Lock ${snapshot.name}?`} verb="Lock snapshot" danger action=${lock} onClose=${onClose}>
     <p>Nobody can delete a locked snapshot or shorten its lock, not even an administrator when the disks are full.</p>
     ${snapshot.locked_until && html`<p>It is already locked until ${time(snapshot.locked_until)}.</p>`}
-    <${Field} label="Days from now" name="days" type="number" min="1" max="3660" required autofocus
+    <${Field} label="Days from now" name="days" type="number" min=${daysMin} max="3660" required autofocus
       onInput=${(/** @type {{ target: HTMLInputElement }} */ event) => setDays(event.target.value)} />
-    ${days > 0 && html`<p>It will be locked until <b>${time(Date.now() + days * DAY_MS)}</b>.</p>`}
+    ${days > 0 && days < daysMin && html`<p class="bad">A lock cannot be shortened. Enter at least ${counted(daysMin, 'day')}.</p>`}
+    ${days >= daysMin && html`<p>It will be locked until <b>${time(Date.now() + days * DAY_MS)}</b>.</p>`}
     ${days > LONG_LOCK_DAYS && html`<${Checkbox} label="Lock it for more than a year" name="long" required />`}</${FormDialog}>`;
 }
 

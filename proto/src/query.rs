@@ -138,6 +138,17 @@ pub enum Query {
     /// Requests the entries of a directory that have one of up to [`NAMES_ASKED_MAX`] names, with their
     /// attributes: [`Reply::Entries`]. From [`crate::level::SUBTREES`] on.
     LookupAll(InodeNumber, Vec<Name>),
+    /// Requests whether a range of a file has only data that the file had in an earlier version:
+    /// [`Reply::Unchanged`]. A hole has no version, and counts as changed. From
+    /// [`crate::level::GROWING_FILES`] on.
+    Unchanged {
+        /// The file.
+        inode: InodeNumber,
+        /// The earlier content version.
+        version: u64,
+        /// The range.
+        range: std::ops::Range<u64>,
+    },
 }
 
 /// Maximum number of names in a [`Query::LookupAll`].
@@ -242,6 +253,8 @@ pub enum Reply {
     Settings(ClusterSettings),
     /// A user of one of the files, if there is any.
     FileUser(Option<FileUser>),
+    /// Whether the range is unchanged.
+    Unchanged(bool),
 }
 
 impl Reply {
@@ -367,6 +380,18 @@ impl Query {
     /// Requests a mount that writes or locks one of `files`.
     pub fn file_user(files: Vec<InodeNumber>) -> TypedQuery<Option<FileUser>> {
         typed!(FileUser, Query::FileUser(files))
+    }
+
+    /// Requests whether `range` of a file is as in its content `version`.
+    pub fn unchanged(inode: InodeNumber, version: u64, range: std::ops::Range<u64>) -> TypedQuery<bool> {
+        typed!(
+            Unchanged,
+            Query::Unchanged {
+                inode,
+                version,
+                range
+            }
+        )
     }
 
     /// Requests all settings of the cluster.

@@ -165,6 +165,7 @@ impl Scope {
             | Query::ListKeysFor(..)
             | Query::FileUser(_)
             | Query::LookupAll(..)
+            | Query::Unchanged { .. }
             | Query::ListKeys(_) => Err(FsError::NotPermitted),
         }
     }

@@ -21,6 +21,7 @@ mod access {
 mod admin {
     mod bad_input;
     mod commands;
+    mod dialogs;
     mod load;
     mod metrics;
     mod mounts;
@@ -108,6 +109,7 @@ mod failover {
 mod http {
     mod bodies;
     mod browsers;
+    mod everyday;
     mod openapi;
     mod rest;
     mod webdav;

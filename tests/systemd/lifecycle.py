@@ -113,7 +113,8 @@ class Lifecycle:
         # Hashing needs a system call that the sandbox must permit.
         self.a.run("quorumfs user add anna; curl -s --cacert /etc/quorumfs/node-tls/ca.pem -u anna:wrong https://a:8081/dav/ | grep password_refused")
         self.a.run(f"{WITH_TOKEN}; {WITH_CERTIFICATE}")
-        self.desk.run("quorumfs join", self.unused_invitations["node"])
+        self.desk.run("quorumfs join --s3-port 443", self.unused_invitations["node"])
+        self.desk.run("curl -s --cacert /etc/quorumfs/node-tls/ca.pem https://desk | grep '<Error>'")
         self.desk.run("quorumfs get first; quorumfs leave --cluster; ! systemctl is-enabled quorumfs-node")
         self.check_data()
 

@@ -219,11 +219,11 @@ impl<C: Cluster> Reads<C> {
         }
     }
 
-    /// Reads committed data of exactly this content `version`, or fails with [`FsError::Stale`].
+    /// Reads committed data of one of these content `versions`, or fails with [`FsError::Stale`].
     pub(crate) async fn read_at_version(
         self: &Arc<Self>,
         file: &OpenFile<Put<C>>,
-        version: u64,
+        versions: std::ops::RangeInclusive<u64>,
         offset: u64,
         length: u32,
         ahead: ReadaheadLimits,
@@ -238,7 +238,7 @@ impl<C: Cluster> Reads<C> {
                 drop(file.open_inode.lock_commits().await?);
                 view = self.view(&file.open_inode, range.clone()).await?;
             }
-            if view.version != version || !view.dirty.is_empty() {
+            if !versions.contains(&view.version) || !view.dirty.is_empty() {
                 return Err(FsError::Stale);
             }
             let method = retries.method(pattern);

@@ -11,10 +11,19 @@ pub mod public_buckets;
 pub mod status;
 pub mod stopping;
 
+use quorumfs_node_cluster::health::Outage;
 use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::files::error::ApiError;
 
 /// Returns the node's components, or 503 if it is still starting.
 fn parts(node: &Node) -> Result<&Components, ApiError> {
     node.ready().map_err(ApiError::unavailable)
+}
+
+/// Creates the 503 of a request that needs the leader.
+fn no_leader(parts: &Components) -> ApiError {
+    ApiError::unavailable(match parts.health.why_no_leader() {
+        Some(Outage::NoLeader(reason) | Outage::CommitsStuck(reason)) => reason,
+        None => "this node cannot reach a leader".to_string(),
+    })
 }

@@ -1,5 +1,5 @@
 //! Metrics of all HTTP requests: endpoint, status, bytes of the body, and the time until the last byte of the
-//! response was delivered or the client disconnected.
+//! response was delivered or the client disconnected. Requests for files also count for their client.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,8 +16,10 @@ use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 
 use quorumfs_node_core::node::Node;
+use quorumfs_node_gateway::connections::{Activity, Requester};
 use quorumfs_node_gateway::s3::syntax::operation::Operation;
 use quorumfs_node_leader::metrics::Metrics;
+use quorumfs_node_leader::metrics::clients::{Client, Work};
 use quorumfs_node_leader::metrics::kinds::Endpoint;
 
 /// Adds a layer to `router` that records its requests in the metrics of `node`.
@@ -36,72 +38,122 @@ pub fn with_s3_metrics(router: Router, node: &Node) -> Router {
 /// Records a request under the endpoint of its port or, if that has several, of its path.
 async fn count(
     State((metrics, of_port)): State<(Arc<Metrics>, Option<Endpoint>)>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
     let endpoint =
         of_port.unwrap_or_else(|| Endpoint::of_request(request.method().as_str(), request.uri().path()));
     let began = Instant::now();
-    let received = Arc::new(AtomicU64::new(0));
-    let request = request.map(|body| {
-        Body::new(CountedBody {
-            body,
-            bytes: received.clone(),
-            record: None,
-        })
-    });
-    let response = next.run(request).await;
-    let record = RequestRecord {
+    let requester = Requester::default();
+    request.extensions_mut().insert(requester.clone());
+    let tally = Arc::new(Tally {
         metrics,
         endpoint,
-        operation: response.extensions().get().copied(),
-        status: response.status().as_u16(),
-        received,
-        sent: Arc::default(),
-        began,
-    };
-    response.map(|body| {
+        is_for_files: is_for_files(endpoint, request.uri().path()),
+        address: (request.extensions().get::<Arc<Activity>>()).map(|connection| connection.address().0),
+        requester,
+        received: AtomicU64::new(0),
+        sent: AtomicU64::new(0),
+    });
+    let counted = |body, direction| {
         Body::new(CountedBody {
             body,
-            bytes: record.sent.clone(),
-            record: Some(record),
+            tally: tally.clone(),
+            direction,
         })
-    })
+    };
+    let response = next
+        .run(request.map(|body| counted(body, Direction::Received)))
+        .await;
+    tally.add(Work {
+        requests: 1,
+        ..Work::default()
+    });
+    let record = RequestRecord {
+        tally: tally.clone(),
+        operation: response.extensions().get().copied(),
+        status: response.status().as_u16(),
+        began,
+    };
+    response.map(|body| counted(body, Direction::Sent(Some(record))))
+}
+
+fn is_for_files(endpoint: Endpoint, path: &str) -> bool {
+    use Endpoint::{Delete, Download, List, S3, Upload};
+    let others = ["/dav", "/shared/", "/archive", "/restore/", "/versions", "/usage"];
+    matches!(endpoint, Upload | Download | Delete | List | S3)
+        || others.iter().any(|prefix| path.starts_with(prefix))
+        || path.ends_with("/fetch")
+}
+
+/// The bytes of one request so far, and whose load they are.
+struct Tally {
+    metrics: Arc<Metrics>,
+    endpoint: Endpoint,
+    /// Monitoring and administration are no load of a client.
+    is_for_files: bool,
+    address: Option<std::net::IpAddr>,
+    requester: Requester,
+    received: AtomicU64,
+    sent: AtomicU64,
+}
+
+impl Tally {
+    fn add(&self, work: Work) {
+        self.received.fetch_add(work.written_bytes, Ordering::Relaxed);
+        self.sent.fetch_add(work.read_bytes, Ordering::Relaxed);
+        if self.is_for_files {
+            let client = Client {
+                address: self.address,
+                token: self.requester.0.get().copied(),
+            };
+            self.metrics.clients.add(client, work);
+        }
+    }
 }
 
 /// A request in progress; recorded when its response ends.
 struct RequestRecord {
-    metrics: Arc<Metrics>,
-    endpoint: Endpoint,
+    tally: Arc<Tally>,
     operation: Option<Operation>,
     status: u16,
-    received: Arc<AtomicU64>,
-    sent: Arc<AtomicU64>,
     began: Instant,
 }
 
 impl Drop for RequestRecord {
     fn drop(&mut self) {
-        let [received, sent] = [&self.received, &self.sent].map(|bytes| bytes.load(Ordering::Relaxed));
-        let bytes = match self.endpoint {
+        let Tally {
+            metrics,
+            endpoint,
+            received,
+            sent,
+            ..
+        } = &*self.tally;
+        let [received, sent] = [received, sent].map(|bytes| bytes.load(Ordering::Relaxed));
+        let bytes = match endpoint {
             Endpoint::Upload => received,
             Endpoint::S3 => received + sent,
             _ => sent,
         };
         let duration = self.began.elapsed();
-        self.metrics.http(self.endpoint, self.status, bytes, duration);
+        metrics.http(*endpoint, self.status, bytes, duration);
         if let Some(operation) = self.operation {
-            self.metrics.s3(operation.name(), self.status, bytes, duration);
+            metrics.s3(operation.name(), self.status, bytes, duration);
         }
     }
+}
+
+enum Direction {
+    Received,
+    /// The record is dropped after the last byte, or when the client disconnects.
+    Sent(Option<RequestRecord>),
 }
 
 /// A body that counts its bytes.
 struct CountedBody {
     body: Body,
-    bytes: Arc<AtomicU64>,
-    /// Dropped with the body: after the last byte, or when the client disconnects.
-    record: Option<RequestRecord>,
+    tally: Arc<Tally>,
+    direction: Direction,
 }
 
 impl HttpBody for CountedBody {
@@ -116,9 +168,22 @@ impl HttpBody for CountedBody {
         match &polled {
             Poll::Ready(Some(Ok(frame))) => {
                 let length = frame.data_ref().map_or(0, |data| data.len() as u64);
-                self.bytes.fetch_add(length, Ordering::Relaxed);
+                self.tally.add(match self.direction {
+                    Direction::Received => Work {
+                        written_bytes: length,
+                        ..Work::default()
+                    },
+                    Direction::Sent(_) => Work {
+                        read_bytes: length,
+                        ..Work::default()
+                    },
+                });
             }
-            Poll::Ready(None | Some(Err(_))) => drop(self.record.take()),
+            Poll::Ready(None | Some(Err(_))) => {
+                if let Direction::Sent(record) = &mut self.direction {
+                    *record = None;
+                }
+            }
             Poll::Pending => {}
         }
         polled

@@ -22,7 +22,7 @@ impl View {
                 attributes(*inode).is_some_and(|directory| directory.size > SHORT_QUERY_ROWS_MAX)
             }
             // Each content version adds the extents of one command, which is usually a single extent.
-            Query::Extents { inode, .. } => {
+            Query::Extents { inode, .. } | Query::Unchanged { inode, .. } => {
                 attributes(*inode).is_some_and(|file| file.content_version > SHORT_QUERY_ROWS_MAX)
             }
             Query::ListXattrs { inode } => {

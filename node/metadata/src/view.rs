@@ -74,6 +74,11 @@ impl View {
                 to,
                 extents_max,
             } => self.extents(*inode, *from, *to, *extents_max).map(Reply::Extents),
+            Query::Unchanged {
+                inode,
+                version,
+                range,
+            } => self.is_unchanged(*inode, *version, range).map(Reply::Unchanged),
             Query::Space | Query::SpaceAdvice | Query::Prefetch(_) | Query::FileUser(_) => {
                 Err(FsError::NotSupported.into())
             }

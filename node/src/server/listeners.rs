@@ -244,6 +244,7 @@ pub async fn serve_http(
         if let (Some(port), Some(s3)) = (s3_port, config.s3) {
             let limits = Limits {
                 receive_buffer: ReceiveBuffer::Sustained,
+                upload_prefixes: &["/"],
                 ..Limits::within(port.connections_max)
             };
             // The settings that `quorumfs token s3` prints for this address name the cluster's CA.

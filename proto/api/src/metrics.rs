@@ -56,10 +56,23 @@ pub struct MetricsReport {
     pub hardware: Option<HardwareReport>,
     /// The reports of the mounts; only the leader receives them.
     pub mounts: Vec<MountRow>,
+    /// The busiest clients of REST, WebDAV and S3 on this node.
+    pub http_clients: Vec<HttpClientRow>,
     /// Key health indicators.
     pub indicators: ClusterIndicators,
     /// The background tasks.
     pub tasks: Vec<TaskReport>,
+}
+
+/// The load that one address has made with one token, in the last 5 to 10 seconds.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct HttpClientRow {
+    /// The address of the client or its proxy; null for the sum of those beyond the node's limit.
+    pub address: Option<String>,
+    /// The name of the token or of its user; null if the requests had none.
+    pub token: Option<String>,
+    /// The rates. Each request counts as a call too.
+    pub rates: MountRates,
 }
 
 /// The throughput over the last few seconds.

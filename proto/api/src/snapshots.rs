@@ -342,6 +342,9 @@ pub struct VersionsView {
     pub deleted: Vec<VersionView>,
     /// The total number of deleted or renamed entries.
     pub deleted_total: u64,
+    /// Whether the search has ended early, so that there may be more.
+    #[serde(default)]
+    pub deleted_is_partial: bool,
 }
 
 /// The deleted or overwritten data of the files directly in one directory.

@@ -308,7 +308,7 @@ fn folders_are_handled_whole_with_a_token_for_one_of_them() {
 
 /// Waits until the JavaScript `expression` has the value `expected` in the page.
 #[track_caller]
-fn wait_value(browser: &Browser, expression: &str, expected: &str) {
+pub(super) fn wait_value(browser: &Browser, expression: &str, expected: &str) {
     wait_for(&format!("{expression} is {expected}"), HANG, || {
         browser.script(&format!("return String({expression})")) == expected
     });

@@ -40,12 +40,12 @@ fn port_of(address: &str) -> &str {
     address.rsplit_once(':').expect("an address has a port").1
 }
 
-/// Returns a cluster of one node, which is not running yet.
-fn cluster(sandbox: &Sandbox) -> Cluster<'_> {
+/// Returns a cluster that is not running yet.
+fn cluster(sandbox: &Sandbox, nodes: usize) -> Cluster<'_> {
     run(sandbox, &format!("exec 2>&1{CERTIFICATES}"));
     let [ca, certificate, key] =
         ["ca", "localhost", "localhost-key"].map(|name| sandbox.path(format!("quorumfs-tls/{name}.pem")));
-    let builder = Cluster::builder(sandbox).nodes(1).for_faults();
+    let builder = Cluster::builder(sandbox).nodes(nodes).for_faults();
     builder.tls(&ca, &certificate, &key).build()
 }
 
@@ -67,13 +67,15 @@ fn administer(sandbox: &Sandbox, cluster: &Cluster<'_>, script: &str) -> String 
 }
 
 /// Starts nginx with the manual's recipe.
-fn start_proxy(sandbox: &Sandbox, mut nginx: Command, address: &str, node: &str) -> ManagedProcess {
+fn start_proxy(sandbox: &Sandbox, mut nginx: Command, address: &str, nodes: [&str; 3]) -> ManagedProcess {
     let here = sandbox.folder().display().to_string();
     let server = proxy_recipe()
         .replace("listen 443", &format!("listen {address}"))
         .replace("/etc/letsencrypt/live/files.example.org", &here)
         .replace("/etc/quorumfs/node-tls", &format!("{here}/quorumfs-tls"))
-        .replace("a:8081", &format!("localhost:{}", port_of(node)));
+        .replace("a:8081", nodes[0])
+        .replace("b:8081", nodes[1])
+        .replace("c:8081", nodes[2]);
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
     let temporary = temporary.map(|kind| format!("{kind}_temp_path {here}/nginx-{kind};"));
     let settings = format!(
@@ -102,7 +104,7 @@ fn check_download(sandbox: &Sandbox, name: &str, script: &str) {
 #[test]
 fn links_work_directly_and_through_a_proxy() {
     let sandbox = Sandbox::light("links");
-    let cluster = cluster(&sandbox);
+    let cluster = cluster(&sandbox, 1);
     let (Some(nginx), Some(browser)) = (
         tool("nginx"),
         Browser::trusting(&sandbox, &sandbox.path("root.pem")),
@@ -111,7 +113,7 @@ fn links_work_directly_and_through_a_proxy() {
     };
     let node = cluster.http(1).address();
     let proxy = sandbox.address();
-    let _nginx = start_proxy(&sandbox, Command::new(nginx), &proxy, node);
+    let _nginx = start_proxy(&sandbox, Command::new(nginx), &proxy, [node; 3]);
     let administer = |script: &str| administer(&sandbox, &cluster, script);
 
     for (way, address) in [("direct", node), ("proxy", &proxy)] {
@@ -213,9 +215,49 @@ fn links_work_directly_and_through_a_proxy() {
 }
 
 #[test]
+fn links_and_drives_behind_a_proxy_outlive_each_node() {
+    let Some(nginx) = tool("nginx") else { return };
+    let sandbox = Sandbox::light("proxy-failover");
+    let cluster = cluster(&sandbox, 3);
+    cluster.start_all();
+    cluster.wait_ready();
+    cluster.wait_feature_level();
+    let link = administer(
+        &sandbox,
+        &cluster,
+        "echo text >file; quorumfs put file team/file >/dev/null 2>&1; quorumfs share team/file 2>/dev/null",
+    );
+    let link = &link[link.find("/shared/").expect("a link")..];
+    let token = administer(
+        &sandbox,
+        &cluster,
+        "quorumfs token create drive --scope write --directory team 2>/dev/null",
+    );
+    for slot in cluster.slots() {
+        // A new proxy has not marked the node that has just returned as failed.
+        let proxy = sandbox.address();
+        let _nginx = start_proxy(
+            &sandbox,
+            Command::new(&nginx),
+            &proxy,
+            [1, 2, 3].map(|slot| cluster.http(slot).address()),
+        );
+        cluster.kill(slot);
+        let curl = "curl -fsS --cacert root.pem --connect-to ::127.0.0.1:";
+        let public = format!("https://files.example.org:{}", port_of(&proxy));
+        let script = format!(
+            "{curl} -u x:{token} -T file -o /dev/null {public}/dav/team/{slot}; {curl} {public}{link}"
+        );
+        assert_eq!(run(&sandbox, &script), "text");
+        cluster.start_node(slot);
+        cluster.wait_ready();
+    }
+}
+
+#[test]
 fn the_second_certificate_is_chosen_and_reloaded() {
     let sandbox = Sandbox::light("second-certificate");
-    let cluster = cluster(&sandbox);
+    let cluster = cluster(&sandbox, 1);
     let node = cluster.http(1).address();
     run(&sandbox, ": >fullchain.pem");
     let s3 = format!("localhost:{}", sandbox.port());

@@ -134,8 +134,8 @@ impl<C: Cluster> Filesystem<C> {
         file.open_inode.state.lock().tail.reported_size()
     }
 
-    /// Reads up to `length` bytes at `offset`, fewer only at the end of the file, from the data with this
-    /// `version` ([`quorumfs_proto::Attributes::content_version`]).
+    /// Reads up to `length` bytes at `offset`, fewer only at the end of the file, from the data with one of
+    /// these `versions` ([`quorumfs_proto::Attributes::content_version`]).
     ///
     /// # Errors
     /// [`FsError::Stale`] if the file has another version; versions are never mixed. [`FsError::Io`] if no
@@ -143,14 +143,14 @@ impl<C: Cluster> Filesystem<C> {
     pub async fn read_version(
         &self,
         handle: Handle,
-        version: u64,
+        versions: std::ops::RangeInclusive<u64>,
         offset: u64,
         length: u32,
         ahead: ReadaheadLimits,
     ) -> Result<Bytes, FsError> {
         let file = self.locks.file_of_request(handle)?;
         self.reads
-            .read_at_version(&file, version, offset, length, ahead)
+            .read_at_version(&file, versions, offset, length, ahead)
             .await
     }
 

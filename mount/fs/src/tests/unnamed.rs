@@ -190,8 +190,14 @@ async fn a_version_is_read_whole_or_not_at_all() {
     let reader = fs.open(inode, read_write()).await.unwrap().handle;
     let version = fs.known_attributes(reader).unwrap().content_version;
     let read = async |offset: u64| {
-        fs.read_version(reader, version, offset, 1000, ReadaheadLimits::default())
-            .await
+        fs.read_version(
+            reader,
+            version..=version,
+            offset,
+            1000,
+            ReadaheadLimits::default(),
+        )
+        .await
     };
     assert_eq!(read(0).await.unwrap(), old[..1000]);
     write(&other, writer, 0, &pattern(3 * MIB as usize, 2)).await;
@@ -230,7 +236,13 @@ async fn an_object_is_opened_with_one_query_and_outlives_its_name() {
     let found = lookup.found.clone().unwrap();
     assert_eq!(found.record, Some(record));
     let version = found.attributes.content_version;
-    let read = fs.read_version(handle.unwrap(), version, 0, 4, ReadaheadLimits::default());
+    let read = fs.read_version(
+        handle.unwrap(),
+        version..=version,
+        0,
+        4,
+        ReadaheadLimits::default(),
+    );
     assert_eq!(read.await.unwrap(), "data");
     assert_eq!(cluster.queries.load(Ordering::Relaxed), before + 1);
 
@@ -280,7 +292,13 @@ async fn upload_is_readable_before_link_reply() {
         let (lookup, reader) = fs.open_object(ROOT, key, false).await.unwrap();
         overtaken += u32::from(fs.dirty_bytes() > 0);
         let version = lookup.found.unwrap().attributes.content_version;
-        let read = fs.read_version(reader.unwrap(), version, 0, 4, ReadaheadLimits::default());
+        let read = fs.read_version(
+            reader.unwrap(),
+            version..=version,
+            0,
+            4,
+            ReadaheadLimits::default(),
+        );
         assert_eq!(futures::future::join(read, link).await.0.unwrap(), "data");
     }
     assert!(overtaken > 0);

@@ -41,7 +41,7 @@ pub struct InitArgs {
     #[arg(long, value_name = "HOST", value_parser = host)]
     pub witness: Vec<String>,
     /// The port on which all nodes serve each other and the mounts.
-    #[arg(long, value_name = "PORT", default_value_t = 3030, value_parser = value_parser!(u16).range(1024..))]
+    #[arg(long, value_name = "PORT", default_value_t = 3030, value_parser = value_parser!(u16).range(1..))]
     pub grpc_port: u16,
     #[command(flatten)]
     pub options: NodeOptions,

@@ -105,6 +105,12 @@ impl Status {
         leader.map(|leader| leader.http_address.as_str())
     }
 
+    /// Returns the HTTP addresses of the members that are reachable.
+    pub fn reachable(&self) -> impl Iterator<Item = &str> {
+        let reachable = self.members.iter().filter(|member| member.report.is_some());
+        reachable.map(|member| member.http_address.as_str())
+    }
+
     /// Leaves the list of mounts out of the screen.
     pub fn hide_mounts(&mut self) {
         for report in self.members.iter_mut().flat_map(|member| &mut member.report) {

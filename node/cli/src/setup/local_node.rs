@@ -48,10 +48,10 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Args)]
 pub struct NodeOptions {
     /// This node's port for the dashboard, this command and the REST API.
-    #[arg(long, value_name = "PORT", default_value_t = HTTP_PORT, value_parser = value_parser!(u16).range(1024..))]
+    #[arg(long, value_name = "PORT", default_value_t = HTTP_PORT, value_parser = value_parser!(u16).range(1..))]
     pub http_port: u16,
     /// Also serve S3 on this node, on this port.
-    #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1024..))]
+    #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1..))]
     pub s3_port: Option<u16>,
     /// Name of this node's room, rack or site.
     #[arg(long, value_name = "NAME")]

@@ -11,11 +11,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::{Pid, User, setsid};
+use nix::unistd::{Pid, User, getgrouplist, setgid, setgroups, setsid, setuid};
 use quorumfs_local::output::complain;
 use quorumfs_local::settings::DEFAULT_FILE;
 use quorumfs_local::system::{self, systemctl};
 use quorumfs_runtime::Retry;
+use rustix::thread::{self, CapabilitySet, CapabilitySets};
 
 pub const UNIT: &str = "quorumfs-node.service";
 /// These two files exist only without systemd.
@@ -23,6 +24,29 @@ const PID_FILE: &str = "/run/quorumfs-node.pid";
 const LOG_FILE: &str = "/var/log/quorumfs-node.log";
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Makes `command` run as the unit does: as `user`, and with the right to listen on ports below 1024.
+pub fn run_as(command: &mut Command, user: &User) -> std::io::Result<()> {
+    let (uid, gid) = (user.uid, user.gid);
+    let groups = getgrouplist(&std::ffi::CString::new(&*user.name)?, gid)?;
+    let become_user = move || {
+        let _ = thread::set_keep_capabilities(true);
+        setgroups(&groups).and(setgid(gid)).and(setuid(uid))?;
+        let only = CapabilitySet::NET_BIND_SERVICE;
+        let sets = CapabilitySets {
+            effective: only,
+            permitted: only,
+            inheritable: only,
+        };
+        // A container may lack the capability, and most nodes do not need it.
+        let _ = thread::set_capabilities(None, sets)
+            .and_then(|()| thread::configure_capability_in_ambient_set(only, true));
+        Ok(())
+    };
+    // SAFETY: between fork and exec only system calls are made.
+    unsafe { command.pre_exec(become_user) };
+    Ok(())
+}
 
 pub struct Service {
     pub user: User,
@@ -70,8 +94,6 @@ impl Service {
         let mut command = Command::new(&self.program);
         command
             .args(["--config", DEFAULT_FILE])
-            .uid(self.user.uid.as_raw())
-            .gid(self.user.gid.as_raw())
             .current_dir("/")
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -80,6 +102,7 @@ impl Service {
         for name in ["TLS_CA", "TLS_CERT", "TLS_KEY", "TOKEN"] {
             command.env_remove(format!("QUORUMFS_{name}"));
         }
+        run_as(&mut command, &self.user)?;
         // SAFETY: between fork and exec only a system call is made.
         unsafe { command.pre_exec(|| Ok(setsid().map(drop)?)) };
         let node = command

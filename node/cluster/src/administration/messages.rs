@@ -188,7 +188,7 @@ impl From<Refusal> for AdminError {
         match refusal {
             Refusal::NotLeader { leader } => AdminError::NotLeader(leader),
             Refusal::Unavailable { reason } | Refusal::Invalid { reason } => AdminError::Unavailable(reason),
-            other => AdminError::Unavailable(format!("the command was refused: {other:?}")),
+            _ => AdminError::unavailable("the leader has refused the command"),
         }
     }
 }

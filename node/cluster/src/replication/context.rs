@@ -162,7 +162,10 @@ impl Context {
                     () = consensus.until(is_replaced) => {}
                 }
             };
-            let goal = response.map_err(|status| status.to_string())?.into_inner().index;
+            let goal = response
+                .map_err(|status| crate::replication::rpc::root_cause(&status))?
+                .into_inner()
+                .index;
             consensus.until(|| self.metadata.position().index >= goal).await;
             Ok(())
         };

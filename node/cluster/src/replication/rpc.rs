@@ -72,7 +72,7 @@ pub async fn ask_leader<F: Future<Output = Result<Option<String>, String>>>(
 }
 
 /// Describes the innermost error, because tonic's own message is just "transport error".
-fn root_cause(status: &Status) -> String {
+pub(crate) fn root_cause(status: &Status) -> String {
     let innermost = std::iter::successors(status.source(), |&error| error.source()).last();
     match (innermost, status.message()) {
         (Some(error), _) => without_errno(&error.to_string()),

@@ -107,8 +107,9 @@ async fn work_alone((calls, tls): Parts, failed_at: &mut Option<Instant>) -> Ste
 /// Whether some clients would reject this node's certificate.
 pub fn is_unfit(tls: &Certificates) -> bool {
     let seconds_max = i64::from(SERVER_DAYS_MAX) * 86_400;
-    tls.own()
-        .is_some_and(|own| !own.names_issuer_key || own.ends_unix_s - own.begins_unix_s > seconds_max)
+    tls.own().is_some_and(|own| {
+        !own.names_issuer_key || !own.has_common_name || own.ends_unix_s - own.begins_unix_s > seconds_max
+    })
 }
 
 /// Renews this node's certificate, if the cluster holds the key of its CA.

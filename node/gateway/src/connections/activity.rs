@@ -11,19 +11,20 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::departure::Arrival;
 use super::socket_buffers::{ReceiveBuffer, SustainedWindow};
 
 /// The client to which limits apply: an IPv4 address, or the /64 network of an IPv6 address, which usually
 /// belongs to one machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct ClientAddress(IpAddr);
+pub struct ClientAddress(pub IpAddr);
 
 impl From<IpAddr> for ClientAddress {
     fn from(address: IpAddr) -> ClientAddress {
@@ -44,6 +45,7 @@ pub struct Activity {
     address: ClientAddress,
     began: Instant,
     requests: AtomicU32,
+    has_had_request: AtomicBool,
     /// The time at which the last request ended, or 0 if there has been none.
     idle_since_ms: AtomicU64,
     /// Time at which the client last sent or acknowledged a byte.
@@ -63,6 +65,7 @@ impl Activity {
             address,
             began: Instant::now(),
             requests: AtomicU32::new(0),
+            has_had_request: AtomicBool::new(false),
             idle_since_ms: AtomicU64::new(0),
             progress_at_ms: AtomicU64::new(0),
             written_bytes: AtomicU64::new(0),
@@ -78,9 +81,19 @@ impl Activity {
         self.address
     }
 
+    /// Returns the arrival of the request that the task of the connection has just read.
+    pub(super) fn arrival(&self) -> Arrival {
+        let is_first = !self.has_had_request.load(Ordering::Relaxed);
+        Arrival {
+            time: SystemTime::now() - since_last_data(self.descriptor.load(Ordering::Relaxed)),
+            seen: if is_first { self.began } else { Instant::now() },
+        }
+    }
+
     /// Notes the start of a request; it ends when the guard is dropped.
     pub fn request(self: &Arc<Activity>) -> RequestGuard {
         self.requests.fetch_add(1, Ordering::Relaxed);
+        self.has_had_request.store(true, Ordering::Relaxed);
         RequestGuard(Arc::clone(self))
     }
 
@@ -162,6 +175,25 @@ fn unacknowledged_bytes(descriptor: RawFd) -> u64 {
     } else {
         0
     }
+}
+
+/// Returns the time since the kernel has last received data for a socket; zero if the query fails.
+fn since_last_data(descriptor: RawFd) -> Duration {
+    // SAFETY: the structure consists of integers. The call writes at most `length` bytes to it, and the
+    // descriptor is open or invalid, as in `unacknowledged_bytes`.
+    let info = unsafe {
+        let mut info: libc::tcp_info = std::mem::zeroed();
+        let mut length = size_of_val(&info) as libc::socklen_t;
+        libc::getsockopt(
+            descriptor,
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            (&raw mut info).cast(),
+            &raw mut length,
+        );
+        info
+    };
+    Duration::from_millis(info.tcpi_last_data_recv.into())
 }
 
 /// A stream whose bytes are counted in an [`Activity`].

@@ -64,7 +64,7 @@ pub async fn serve_isolated(
             if request.uri().path() == probe_path {
                 return Ok(next.run(request).await);
             }
-            // The handler must end when its client disconnects.
+            // The handler must end when the server drops the request.
             let handler = AbortOnDropHandle::new(node.spawn(next.run(request)));
             handler.await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
         }

@@ -7,9 +7,11 @@
 //!   request headers have arrived. The same timeout applies to a client that stops reading a response, but
 //!   not while the node is processing a request.
 //! - A request fails if its body stalls for that long ([`request_body`]).
+//! - A request that changes something outlives its client ([`departure`]), and keeps its connection's slot.
 //! - On HTTP/2, the timeout also applies to each response separately ([`progress`]).
 
 mod activity;
+mod departure;
 mod isolated;
 mod progress;
 mod public_certificate;
@@ -21,8 +23,9 @@ mod tests;
 mod tls;
 
 pub use activity::{Activity, ClientAddress};
+pub use departure::{Arrival, Outliving};
 pub use isolated::serve_isolated;
-pub use progress::{ClientProgress, ClientTimeouts, monitored_body};
+pub use progress::{ClientProgress, ClientTimeouts, Requester, monitored_body};
 pub use public_certificate::PublicCertificate;
 pub use request_body::BodyTimeout;
 pub(crate) use request_body::lingering;
@@ -41,6 +44,7 @@ use axum::http::header::CONTENT_LENGTH;
 use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderValue, Version};
 use axum::response::Response;
+use futures::FutureExt as _;
 use http_body::Body as HttpBody;
 use http_body_util::BodyExt;
 use hyper::service::service_fn;
@@ -48,6 +52,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tower::Service as _;
@@ -60,6 +65,8 @@ use tls::{Accepted, require_https};
 const CONNECTIONS_MAX: usize = 2048;
 /// The maximum number of concurrent requests of an HTTP/2 connection.
 const STREAMS_MAX: u32 = 32;
+/// The maximum number of a connection's requests that outlive their client. Further ones end with it.
+const CHANGES_MAX: u32 = 2 * STREAMS_MAX;
 /// The maximum number of bytes that the HTTP library buffers for an HTTP/1 connection in each direction, or
 /// for an HTTP/2 response.
 const BUFFER_BYTES_MAX: usize = 128 << 10;
@@ -88,6 +95,8 @@ pub struct Limits {
     pub timeouts: ClientTimeouts,
     /// How the receive buffers grow.
     pub receive_buffer: ReceiveBuffer,
+    /// How the paths of uploads begin.
+    pub upload_prefixes: &'static [&'static str],
 }
 
 impl Default for Limits {
@@ -106,6 +115,7 @@ impl Limits {
             per_client_max: connections_max - connections_max / 4,
             timeouts: ClientTimeouts::default(),
             receive_buffer: ReceiveBuffer::Automatic,
+            upload_prefixes: &["/upload/", "/dav/", "/shared/"],
         }
     }
 }
@@ -214,17 +224,35 @@ async fn serve_stream(
 ) {
     let ServerState {
         router,
-        limits: Limits { timeouts, .. },
+        limits: Limits {
+            timeouts,
+            upload_prefixes,
+            ..
+        },
         stopping,
     } = served;
     let activity = &slot.activity;
+    // An HTTP/2 client could otherwise start any number of changes, by resetting their streams.
+    let changes = Arc::new(Semaphore::new(CHANGES_MAX as usize));
     let service = {
-        let activity = Arc::clone(activity);
+        let (activity, changes) = (Arc::clone(activity), Arc::clone(&changes));
         service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
             let (mut head, body) = request.into_parts();
             head.extensions.extend(identity.clone());
             let body = request_body::with_timeout(Body::new(body), timeouts.close_after);
-            respond(head, body, router.clone(), Arc::clone(&activity), timeouts)
+            let permit = departure::is_change(&head).then(|| changes.clone().try_acquire_owned());
+            let arrival = permit
+                .is_some()
+                .then(|| (activity.arrival(), departure::is_upload(&head, upload_prefixes)));
+            let (guard, router, activity) = (activity.request(), router.clone(), Arc::clone(&activity));
+            let handle = move |head| respond(head, body, router, (activity, guard), timeouts);
+            let responding = match (permit.and_then(Result::ok), arrival) {
+                (Some(permit), Some(arrival)) => {
+                    departure::outlive(head, arrival, permit, handle).left_future()
+                }
+                _ => handle(head).right_future(),
+            };
+            responding.map(Ok::<_, Infallible>)
         })
     };
     let mut builder = Builder::new(TokioExecutor::new());
@@ -242,8 +270,7 @@ async fn serve_stream(
         .max_send_buf_size(BUFFER_BYTES_MAX)
         // Allow as much as on HTTP/1, because the URL of an archive lists every selected file.
         .max_header_list_size(BUFFER_BYTES_MAX as u32);
-    let connection = builder.serve_connection(TokioIo::new(stream), service);
-    tokio::pin!(connection);
+    let mut connection = Box::pin(builder.serve_connection(TokioIo::new(stream), service));
     let mut checks = tokio::time::interval(timeouts.close_after / CHECKS_PER_TIMEOUT);
     let mut is_shutting_down = false;
     loop {
@@ -267,6 +294,8 @@ async fn serve_stream(
             is_shutting_down = true;
         }
     }
+    drop(connection);
+    let _ended = changes.acquire_many(CHANGES_MAX).await;
 }
 
 /// Passes a request to `router`, and counts it as in progress until the response has been delivered.
@@ -274,17 +303,16 @@ async fn respond(
     mut head: Parts,
     body: Body,
     mut router: Router,
-    activity: Arc<Activity>,
+    (activity, guard): (Arc<Activity>, RequestGuard),
     timeouts: ClientTimeouts,
-) -> Result<Response, Infallible> {
-    let guard = activity.request();
+) -> Response {
     head.extensions.insert(activity);
     let progress = (head.version == Version::HTTP_2).then(|| ClientProgress::of(&head, timeouts));
-    let mut response = router.call(Request::from_parts(head, body)).await?;
+    let Ok(mut response) = router.call(Request::from_parts(head, body)).await;
     if let Some(progress) = progress {
         response = monitored(response, progress);
     }
-    Ok(with_guard(response, guard))
+    with_guard(response, guard)
 }
 
 /// Wraps the body of `response`, so that it ends with an error if the client does not read it.

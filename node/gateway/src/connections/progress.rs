@@ -4,8 +4,8 @@
 //! client can stop reading one response while its connection stays alive.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::BoxError;
@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::activity::{Activity, ClientAddress};
+use super::departure::Outliving;
 
 /// The maximum frame size on a shared connection. A client that reads 4 KiB/s consumes a frame in about half
 /// of the timeout.
@@ -48,6 +49,10 @@ impl Default for ClientTimeouts {
     }
 }
 
+/// A request extension for the ID of the token that admits the request. The metrics read it.
+#[derive(Clone, Debug, Default)]
+pub struct Requester(pub Arc<OnceLock<u64>>);
+
 /// The progress of the client of one request.
 #[derive(Debug)]
 pub struct ClientProgress {
@@ -59,6 +64,8 @@ pub struct ClientProgress {
     /// When the request began to wait for its client, in milliseconds after `began`, or `NOT_WAITING`.
     waiting_since_ms: AtomicU64,
     preempted: CancellationToken,
+    /// `None` if the request ends with its client.
+    pub(crate) outliving: Option<Arc<Outliving>>,
 }
 
 impl ClientProgress {
@@ -67,11 +74,10 @@ impl ClientProgress {
         let connection = request.extensions.get::<Arc<Activity>>().cloned();
         let address = connection.as_ref().map(|activity| activity.address());
         let shared = request.version == Version::HTTP_2;
-        Arc::new(ClientProgress::new(
-            timeouts,
-            address,
-            if shared { None } else { connection },
-        ))
+        Arc::new(ClientProgress {
+            outliving: request.extensions.get().cloned(),
+            ..ClientProgress::new(timeouts, address, if shared { None } else { connection })
+        })
     }
 
     /// Starts tracking a request from `address`. Pass `connection` only if no other request shares it.
@@ -87,6 +93,7 @@ impl ClientProgress {
             began: Instant::now(),
             waiting_since_ms: AtomicU64::new(NOT_WAITING),
             preempted: CancellationToken::new(),
+            outliving: None,
         }
     }
 

@@ -95,7 +95,7 @@ impl Call {
 
     pub(super) async fn delete(self, mut resource: Resource) -> Result<Response, ApiError> {
         for _ in 0..ATTEMPTS_MAX {
-            let kind = resource.found.as_ref().ok_or_else(|| resource.not_found())?.kind;
+            let kind = resource.of_any_kind()?.kind;
             if self.depth()? != Some(Depth::Infinity) && kind == FileKind::Directory {
                 return Err(bad_header("Depth", "deleting a directory requires infinity"));
             }
@@ -118,7 +118,10 @@ impl Call {
             None => true,
             Some(value) => overwrite(value).ok_or_else(|| bad_header("Overwrite", "expected T or F"))?,
         };
-        let source = from.existing()?;
+        let source = match transfer {
+            Transfer::Move => from.of_any_kind()?,
+            Transfer::Copy => from.existing()?,
+        };
         let depth = self
             .depth()?
             .ok_or_else(|| bad_header("Depth", "expected 0 or infinity"))?;
@@ -170,7 +173,7 @@ impl Call {
     /// Performs the move. Returns `true` if the destination did not exist before.
     async fn move_to(self, mut paths: SourceAndDestination) -> Result<bool, ApiError> {
         for _ in 0..ATTEMPTS_MAX {
-            let source = paths.from.existing()?;
+            let source = paths.from.of_any_kind()?;
             let (from, _) = self.entry(&paths.from).await?;
             let (into, _) = self.destination_entry(&paths).await?;
             let guard = self.guard(&paths.from).await?;

@@ -37,6 +37,11 @@ impl Resource {
         found.ok_or_else(|| self.not_found())
     }
 
+    /// Like [`Resource::existing`], for a request that changes only the name.
+    pub(super) fn of_any_kind(&self) -> Result<&Attributes, ApiError> {
+        self.found.as_ref().ok_or_else(|| self.not_found())
+    }
+
     pub(super) fn not_found(&self) -> ApiError {
         let message = format!("'{}' does not exist", locate::display_names(&self.names));
         ErrorCode::NotFound.because(message)

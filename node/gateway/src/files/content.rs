@@ -1,8 +1,8 @@
 //! Streams a file's data.
 //!
 //! A stream never mixes versions: all its bytes belong to the version in the `ETag`. The file stays open
-//! during the download, so replacing or removing it has no effect. If it is modified in place, the stream may
-//! fail, and the response then ends short of its `Content-Length`.
+//! during the download, so replacing, removing or appending to it has no effect. If the bytes that are yet to
+//! be sent change, the stream may fail, and the response then ends short of its `Content-Length`.
 //!
 //! A fast client that gets one of the node's [`chunk_buffers`](super::chunk_buffers) is served whole chunks,
 //! with readahead. Any other is served blocks, each fetched when it is needed: the cache would evict a chunk

@@ -20,6 +20,15 @@ pub(crate) fn confine(headers: &mut HeaderMap) {
     }
 }
 
+/// Declares a text type as UTF-8 unless it names a character set. Browsers would assume a legacy one.
+pub(crate) fn with_charset(media_type: &str) -> String {
+    let lower = media_type.to_ascii_lowercase();
+    match lower.starts_with("text/") && !lower.contains("charset") {
+        true => format!("{media_type}; charset=utf-8"),
+        false => media_type.to_string(),
+    }
+}
+
 /// Removes S3's `aws-chunked` from `Content-Encoding`. It describes a transfer, and browsers reject a
 /// response that has it.
 pub(crate) fn drop_transfer_coding(headers: &mut HeaderMap) {

@@ -30,6 +30,7 @@ pub(crate) mod store;
 pub(crate) mod tar_head;
 pub mod times;
 pub(crate) mod upload_body;
+mod upload_order;
 mod upload_turns;
 pub(crate) mod walk;
 pub(crate) mod zip_framing;
@@ -56,6 +57,7 @@ use error::ApiError;
 use idempotency::IdempotencyCache;
 use sorted_keys::KeyCache;
 use store::Stored;
+use upload_order::UploadOrder;
 use upload_turns::UploadTurns;
 
 pub use access::{MountCertificate, Unprivileged};
@@ -156,6 +158,7 @@ impl Gateway {
             idempotency: Arc::new(IdempotencyCache::new()),
             memory: MemoryBudget::default(),
             upload_turns: UploadTurns::new(DIRTY_BYTES_MAX as usize),
+            upload_order: UploadOrder::default(),
             copies: RunningCopies::default(),
             guards: GuardCache::default(),
             sorted_keys: Arc::default(),
@@ -170,6 +173,7 @@ pub(crate) struct Service {
     pub(crate) idempotency: Arc<IdempotencyCache<Stored>>,
     pub(crate) memory: MemoryBudget,
     upload_turns: Arc<UploadTurns>,
+    upload_order: UploadOrder,
     pub(crate) copies: RunningCopies,
     guards: GuardCache,
     sorted_keys: Arc<KeyCache>,

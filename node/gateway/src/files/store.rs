@@ -9,6 +9,7 @@
 //! verifies digests.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
@@ -29,11 +30,12 @@ use super::access::{
     if_exists, if_present, unless_outdated,
 };
 use super::budget::{Purpose, Reservation, SMALL_TRANSFER_BYTES, TRANSFER_BYTES};
-use super::conditional::{Entry, Guard};
+use super::conditional::{Entry, Guard, Version, unchanged};
 use super::error::{ApiError, ErrorCode};
 use super::locate::{self, Directory, display_names};
 use super::path::FilePath;
 use super::upload_body::{Piece, UploadBody};
+use super::upload_order::{LastUpload, is_later};
 
 /// Age after which the target of an upload is resolved again, because it may have changed.
 const TARGET_AGE_MAX: Duration = Duration::from_millis(100);
@@ -86,8 +88,7 @@ pub(crate) struct Target {
     pub(crate) destination: Destination,
     /// Owner and mode, which are those of the replaced file if there is one.
     pub(crate) new_file: NewFile,
-    is_new: bool,
-    replaced_bytes: u64,
+    replaced: Option<Attributes>,
     resolved: Instant,
 }
 
@@ -101,6 +102,7 @@ impl Target {
 /// The data of a file that has no name yet. It is discarded when this is dropped, unless it was linked.
 pub(crate) struct Staged {
     data: Data,
+    was_tried: AtomicBool,
     _memory: Option<Reservation>,
 }
 
@@ -115,6 +117,7 @@ impl From<OpenFile> for Staged {
     fn from(file: OpenFile) -> Staged {
         Staged {
             data: Data::Unnamed(file, None),
+            was_tried: AtomicBool::new(false),
             _memory: None,
         }
     }
@@ -215,6 +218,7 @@ impl Upload {
         };
         Ok(Staged {
             data,
+            was_tried: AtomicBool::new(false),
             _memory: Some(memory),
         })
     }
@@ -226,7 +230,8 @@ impl Upload {
     pub(crate) async fn check_announced_size(&self, target: &Target) -> Result<(), ApiError> {
         let bytes = self.announced_bytes.unwrap_or(0);
         // Usage that does not grow is allowed even above the limit.
-        if bytes <= target.replaced_bytes.max(CHUNK_BYTES_MAX.into()) {
+        let replaced_bytes = target.replaced.as_ref().map_or(0, |file| file.allocated_bytes);
+        if bytes <= replaced_bytes.max(CHUNK_BYTES_MAX.into()) {
             return Ok(());
         }
         let quotas = if_exists(
@@ -318,7 +323,6 @@ impl Upload {
         };
         let is_new = existing.is_none();
         let mut attributes = Vec::new();
-        let mut replaced_bytes = 0;
         if let Some(found) = &existing {
             if self.wants_absent {
                 return Err(exists(&self.path));
@@ -333,7 +337,6 @@ impl Upload {
             {
                 close_like(mode, &mut new_file.mode, &mut attributes)?;
             }
-            replaced_bytes = found.allocated_bytes;
         } else if let Some(default) = &default_acl {
             let access = default.inherited(mode.unwrap_or(FILE_MODE));
             new_file.mode = access.merged_into(FILE_MODE);
@@ -369,8 +372,7 @@ impl Upload {
         Ok(Target {
             destination,
             new_file,
-            is_new,
-            replaced_bytes,
+            replaced: entry.found,
             resolved,
         })
     }
@@ -386,18 +388,68 @@ impl Upload {
             Data::Buffered(piece) => (Unlinked::Bytes(piece.bytes.clone()), None),
             Data::Unnamed(file, sha256) => (Unlinked::File(file.handle), *sha256),
         };
-        let linked = self
-            .access
-            .link(data, target.new_file, target.destination.clone());
+        let caller = &self.access.caller;
+        let mut last = caller.service.upload_order.turn(self.path.names()).await;
+        let Some(destination) = self.ordered(staged, target, last.as_ref())? else {
+            return Ok(None);
+        };
+        let linked = self.access.link(data, target.new_file, destination);
         let linked = unless_outdated(linked.await)?;
         if let (None, Data::Unnamed(file, _)) = (&linked, &staged.data) {
             file.check_written()?;
         }
+        if let Some((file, _)) = &linked {
+            *last = caller.progress.outliving.as_ref().map(|request| LastUpload {
+                file: file.clone(),
+                arrival: request.arrival,
+                stored: Instant::now(),
+            });
+        }
         Ok(linked.map(|(attributes, sha256)| Stored {
             attributes,
             sha256: sha256.or(known_sha256),
-            is_new: target.is_new,
+            is_new: target.replaced.is_none(),
         }))
+    }
+
+    /// Returns the destination of `target`, with the condition that keeps an upload without a client from
+    /// replacing a later file. Returns `None` if the target must be resolved again.
+    fn ordered(
+        &self,
+        staged: &Staged,
+        target: &Target,
+        last: Option<&LastUpload>,
+    ) -> Result<Option<Destination>, ApiError> {
+        let mut destination = target.destination.clone();
+        // A client may leave while the command waits. One that stays must not lose to other writers forever.
+        let is_first = !staged.was_tried.swap(true, Ordering::Relaxed);
+        let request = self.access.caller.progress.outliving.as_ref();
+        let Some(request) = request.filter(|request| is_first || request.is_abandoned()) else {
+            return Ok(Some(destination));
+        };
+        let since = last.filter(|last| last.stored > target.resolved);
+        match since.map(|last| &last.file).or(target.replaced.as_ref()) {
+            None => destination.existing = IfExists::Refuse,
+            Some(file) if request.is_abandoned() && is_later(file, last, &request.arrival) => {
+                let path = display_names(self.path.names());
+                tracing::info!(
+                    path,
+                    "dropped an upload whose client has left, because the file is newer"
+                );
+                return Err(ErrorCode::ChangedMeanwhile.because("a later version is already stored"));
+            }
+            Some(_) if !destination.missing.is_empty() => return Ok(None),
+            file => {
+                let condition = unchanged(
+                    destination.directory,
+                    destination.name.clone(),
+                    file,
+                    Version::Any,
+                );
+                destination.before.push(condition);
+            }
+        }
+        Ok(Some(destination))
     }
 }
 

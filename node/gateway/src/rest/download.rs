@@ -196,14 +196,18 @@ pub(crate) async fn respond(
 }
 
 /// Guesses the media type of a file from its name.
-pub(crate) fn media_type(path: &FilePath) -> mime_guess::Mime {
+pub(crate) fn media_type(path: &FilePath) -> String {
     let (_, name) = path.split();
     let name = String::from_utf8_lossy(name.as_bytes());
-    mime_guess::from_path(name.as_ref()).first_or_octet_stream()
+    media::with_charset(
+        mime_guess::from_path(name.as_ref())
+            .first_or_octet_stream()
+            .as_ref(),
+    )
 }
 
 fn describe(headers: &mut HeaderMap, path: &FilePath, object: Option<&Object>) {
-    headers.insert(CONTENT_TYPE, ascii(media_type(path).to_string()));
+    headers.insert(CONTENT_TYPE, ascii(media_type(path)));
     if let Some(object) = object {
         for (name, value) in object.record.iter().flat_map(|record| &record.headers) {
             let known = DESCRIBING_HEADERS
@@ -214,6 +218,9 @@ fn describe(headers: &mut HeaderMap, path: &FilePath, object: Option<&Object>) {
             if let (Some(name), Ok(value), false) = (known, HeaderValue::from_bytes(value), is_unknown) {
                 headers.insert(name, value);
             }
+        }
+        if let Ok(stored) = headers[CONTENT_TYPE].to_str() {
+            headers.insert(CONTENT_TYPE, ascii(media::with_charset(stored)));
         }
         media::drop_transfer_coding(headers);
     }

@@ -4,18 +4,16 @@
 //! the last page of 100,000 entries costs as much time as the first, and up to about 30 MiB of memory.
 
 mod natural;
+mod pattern;
 
 use std::cmp::Ordering;
-use std::ffi::OsStr;
 use std::fmt::Display;
-use std::os::unix::ffi::OsStrExt as _;
 use std::time::Instant;
 
 use axum::Json;
 use axum::http::header::{CONTENT_TYPE, HeaderName, HeaderValue, LINK};
 use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
-use globset::{GlobBuilder, GlobMatcher, GlobSetBuilder};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use quorumfs_api::errors;
 use quorumfs_api::files::FileEntry;
@@ -25,6 +23,7 @@ use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 use serde_json::json;
 
 use self::natural::natural_key;
+use self::pattern::Pattern;
 use crate::files::access::{Access, Caller, if_exists};
 use crate::files::budget::{ENTRY_BYTES, Purpose};
 use crate::files::conditional::{ascii, etag};
@@ -306,40 +305,6 @@ async fn sorted_page(
 const LIMIT_DEFAULT: usize = 1000;
 const LIMIT_MAX: usize = 10_000;
 const PATTERN_BYTES_MAX: usize = 1_024;
-
-/// A glob pattern for names or paths. Patterns are untrusted input, so matching must not backtrack on
-/// wildcards.
-#[derive(Clone, Debug)]
-struct Pattern {
-    text: String,
-    matcher: GlobMatcher,
-}
-
-impl Pattern {
-    /// A pattern's `*` and `?` do not match a slash; `**/` matches directories of any depth.
-    fn new(text: &str, ignores_case: bool) -> Result<Pattern, globset::Error> {
-        let glob = GlobBuilder::new(text)
-            .literal_separator(true)
-            .backslash_escape(true)
-            .case_insensitive(ignores_case)
-            .build()?;
-        // `compile_matcher` panics if the pattern is too complex, whereas building a set returns an error, so
-        // try that first.
-        GlobSetBuilder::new().add(glob.clone()).build()?;
-        Ok(Pattern {
-            text: text.to_string(),
-            matcher: glob.compile_matcher(),
-        })
-    }
-
-    /// Matches a pattern without a slash against the file name, like `find -name`, and any other against the
-    /// relative path `below`.
-    fn matches(&self, below: &[u8]) -> bool {
-        let name = below.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-        let subject = if self.text.contains('/') { below } else { name };
-        self.matcher.is_match(OsStr::from_bytes(subject))
-    }
-}
 
 /// The parameters of a listing.
 #[derive(Clone, Debug, Default)]

@@ -113,20 +113,10 @@ pub(crate) async fn store(
         mode: client_mode(&headers)?,
         announced_bytes,
     };
-    // The server drops this handler if the client disconnects, which cancels the upload.
-    let Some(pending) = pending else {
-        return Ok((upload.run(body).await?, false));
-    };
-    // A client with a key will ask again, so the outcome must be recorded.
-    let task = quorumfs_runtime::spawn(async move {
-        upload
-            .run(body)
-            .await
-            .inspect(|stored| pending.complete(stored.clone()))
-    });
-    let stored = task
-        .await
-        .map_err(|error| ApiError::internal(format!("an upload failed: {error}")))??;
+    let stored = upload.run(body).await?;
+    if let Some(pending) = pending {
+        pending.complete(stored.clone());
+    }
     Ok((stored, false))
 }
 

@@ -83,7 +83,7 @@ async fn attempt(request: &S3Request, at: &request::Object) -> Result<Option<Res
         ascii(if at.key.is_folder() {
             "application/x-directory".to_string()
         } else {
-            download::media_type(&at.path).to_string()
+            download::media_type(&at.path)
         })
     });
     let tag_count = Tags::of(record).count();

@@ -37,7 +37,7 @@ use super::syntax::unsupported;
 use super::{
     buckets, copy, cors, delete, form, get, keep_alive, list, multipart, public, settings, tagging, write,
 };
-use crate::connections::{ClientProgress, lingering};
+use crate::connections::{ClientProgress, Requester, lingering};
 use crate::files::access::Caller;
 use crate::files::{Rights, Service, media, origin};
 
@@ -60,6 +60,7 @@ struct Exchange {
     method: Method,
     label: RequestLabel,
     progress: Arc<ClientProgress>,
+    requester: Requester,
     operation: Operation,
     /// The headers that let a page of another origin read the response.
     cors: HeaderMap,
@@ -81,6 +82,7 @@ async fn serve(State(server): State<Server>, request: Request) -> Response {
         method: parts.method.clone(),
         label: RequestLabel::new(parts.uri.path()),
         progress: ClientProgress::of(&parts, server.service.node.timeouts),
+        requester: parts.extensions.get().cloned().unwrap_or_default(),
         operation: Operation::Unknown,
         cors: HeaderMap::new(),
         server,
@@ -174,6 +176,7 @@ impl Exchange {
             .signature
             .as_ref()
             .map(|signature| signature.access_key.as_str());
+        let token = access_key.and_then(|key| u64::from_str_radix(key, 16).ok());
         let (identity, visited) = match credentials.look_up(access_key).await {
             Ok(identity) => (identity, None),
             Err(denial) => {
@@ -200,6 +203,9 @@ impl Exchange {
             }
             (None, _) => None,
         };
+        if let Some(token) = token.filter(|_| identity.secret.is_some()) {
+            let _ = self.requester.0.set(token);
+        }
         let success = form
             .map(|form| form::into_upload(form, head, body, now_s))
             .transpose()?;

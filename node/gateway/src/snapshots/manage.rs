@@ -84,6 +84,11 @@ pub(crate) async fn create(
                 .create_dated("-before-restore", SnapshotKind::BeforeRestore)
                 .await?
         }
+        Some(name) if name.trim() != name => {
+            return Err(
+                ErrorCode::InvalidName.because("the name of a snapshot cannot begin or end with a space")
+            );
+        }
         Some(name) => {
             access
                 .create_snapshot(snapshot_name(name.as_bytes())?, SnapshotKind::Manual)

@@ -3,6 +3,7 @@
 //! Files in snapshots need no routes of their own, because any path may contain `.snapshots/NAME`.
 
 pub(crate) mod catalog;
+mod deleted;
 pub(crate) mod manage;
 pub(crate) mod omissions;
 pub(crate) mod restore;

@@ -4,15 +4,16 @@ use axum::Json;
 use axum::http::Uri;
 use quorumfs_api::errors;
 use quorumfs_api::snapshots::{VersionView, VersionsView};
-use quorumfs_proto::snapshot::{DeletedEntries, DeletedEntry, Snapshot};
+use quorumfs_proto::snapshot::Snapshot;
 use quorumfs_proto::{Attributes, FileKind, Name};
 
+use super::deleted::{self, Deleted};
 use crate::files::access::{Caller, fs_result};
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::locate::display_names;
 use crate::files::names_of;
 use crate::files::path::joined;
-use crate::files::walk::WalkEntry;
+use crate::files::walk::{Depth, WalkEntry};
 use crate::rest::list::file_entry;
 
 /// Lists the earlier versions of a file or directory, and the entries deleted from a directory.
@@ -20,7 +21,10 @@ use crate::rest::list::file_entry;
     get,
     path = "/versions/{*path}",
     tag = "snapshots",
-    params(("path" = String, Path, description = "The file or directory, which may have been deleted; empty for the root")),
+    params(
+        ("path" = String, Path, description = "The file or directory, which may have been deleted; empty for the root"),
+        ("recursive" = Option<bool>, Query, description = "Whether to list the entries deleted from subdirectories too; false by default"),
+    ),
     responses(
         (status = 200, description = "The versions", body = VersionsView),
         errors::InvalidRequest,
@@ -30,17 +34,20 @@ use crate::rest::list::file_entry;
 )]
 pub(crate) async fn versions(caller: Caller, uri: Uri) -> Result<Json<VersionsView>, ApiError> {
     let path = names_of(&uri)?;
+    let depth = match uri.query() {
+        None | Some("" | "recursive=false") => Depth::Level,
+        Some("recursive=true") => Depth::Tree,
+        Some(_) => {
+            return Err(ErrorCode::InvalidParameter
+                .because("the only parameter is recursive, which is true or false"));
+        }
+    };
     let access = caller.access().await?;
     let present = fs_result(access.resolve(&path).await)?.ok();
-    let view = |snapshot: &Snapshot, path: Vec<Name>, attributes: Attributes| VersionView {
+    let view = |snapshot: &Snapshot, entry: WalkEntry| VersionView {
         snapshot: snapshot.into(),
-        is_present: present
-            .as_ref()
-            .is_some_and(|present| is_same_version(present, &attributes)),
-        entry: file_entry(&WalkEntry {
-            path: joined(&path),
-            attributes,
-        }),
+        is_present: (present.as_ref()).is_some_and(|present| is_same_version(present, &entry.attributes)),
+        entry: file_entry(&entry),
     };
     let all = access.versions(&path, 0).await?;
     let mut found: Vec<_> = all
@@ -51,22 +58,24 @@ pub(crate) async fn versions(caller: Caller, uri: Uri) -> Result<Json<VersionsVi
     let lost = match &present {
         None if found.is_empty() => return Err(in_no_snapshot(&path)),
         Some(directory) if directory.kind == FileKind::Directory => {
-            access.deleted(&path, directory.inode).await?
+            Box::pin(deleted::search(&access, (&path, directory), &all, depth)).await?
         }
-        _ => DeletedEntries::default(),
+        _ => Deleted::default(),
     };
-    let deleted = |entry: DeletedEntry| {
-        let below = [Name::of_snapshots(), entry.snapshot.name.clone(), entry.name];
-        view(&entry.snapshot, [&path[..], &below].concat(), entry.found)
-    };
+    let versions = found.into_iter().map(|(version, attributes)| {
+        let path = joined(&version.path(&path));
+        view(&version.snapshot, WalkEntry { path, attributes })
+    });
     Ok(Json(VersionsView {
         exists: present.is_some(),
-        versions: found
+        versions: versions.collect(),
+        deleted: lost
+            .latest
             .into_iter()
-            .map(|(version, found)| view(&version.snapshot, version.path(&path), found))
+            .map(|(snapshot, entry)| view(&snapshot, entry))
             .collect(),
-        deleted: lost.entries.into_iter().map(deleted).collect(),
         deleted_total: lost.total,
+        deleted_is_partial: lost.is_partial,
     }))
 }
 

@@ -45,7 +45,7 @@ async fn head_describes_without_content() {
         assert_eq!((reply.status, reply.body.len()), (200, 0));
         assert_eq!(reply.header("content-length"), "100000");
         assert_eq!(reply.header("accept-ranges"), "bytes");
-        assert_eq!(reply.header("content-type"), "text/html");
+        assert_eq!(reply.header("content-type"), "text/html; charset=utf-8");
         assert_eq!(reply.header("x-content-type-options"), "nosniff");
         assert!(reply.header("last-modified").ends_with(" GMT"));
         // Ranges are defined for GET only (RFC 9110, section 14.2).

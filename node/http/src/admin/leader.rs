@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use quorumfs_metadata::{ClusterKey, View};
 use quorumfs_node_cluster::administration::{AdminError, AdminRequest, ask_leader};
-use quorumfs_node_cluster::health::Outage;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_proto::FsError;
 use quorumfs_runtime::Retry;
 use quorumfs_wire::AdminReply;
 
 use super::{current_view, parts};
+use crate::no_leader;
 use quorumfs_node_core::node::{Components, Node};
 
 /// Delay between attempts while leadership changes.
@@ -40,6 +40,9 @@ pub(super) async fn call_leader(
             Err(ErrorCode::NoNodeThere.because(reason)
                 .hint("start the new node with --join and the address of a member, then specify the new node's gRPC address here"))
         }
+        Err(AdminError::NotLeader(_) | AdminError::Unavailable(_)) if parts(node)?.health.why_no_leader().is_some() => {
+            Err(no_leader(parts(node)?))
+        }
         Err(error @ (AdminError::NotLeader(_) | AdminError::Unavailable(_) | AdminError::Failed(_))) => {
             Err(ApiError::unavailable(error.to_string()))
         }
@@ -54,10 +57,7 @@ pub(super) async fn confirmed_view(parts: &Components) -> Result<View, ApiError>
             return Ok(view);
         }
         if !retry.again().await {
-            return Err(ApiError::unavailable(match parts.health.why_no_leader() {
-                Some(Outage::NoLeader(reason) | Outage::CommitsStuck(reason)) => reason,
-                None => "this node cannot catch up with a leader".to_string(),
-            }));
+            return Err(no_leader(parts));
         }
     }
 }

@@ -109,7 +109,11 @@ fn routes(secret: Option<ClusterSecret>) -> Routes {
 
 /// Returns a metadata view that includes all acknowledged changes.
 async fn current_view(parts: &Components) -> Result<View, ApiError> {
-    parts.context.catch_up().await.map_err(ApiError::unavailable)?;
+    parts
+        .context
+        .catch_up()
+        .await
+        .map_err(|_| crate::no_leader(parts))?;
     Ok(parts.context.view())
 }
 

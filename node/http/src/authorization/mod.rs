@@ -57,6 +57,7 @@ use quorumfs_node_cluster::logging::RecentMessages;
 use quorumfs_node_core::node::{Node, OPEN_WARNING};
 use quorumfs_node_core::roles::{Role, role_of};
 use quorumfs_node_core::token_text::TokenText;
+use quorumfs_node_gateway::connections::Requester;
 use quorumfs_node_gateway::dav::is_same_name;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::path::{display, joined};
@@ -551,6 +552,9 @@ async fn check(
         rights,
         person,
     } = authorizer.admit(&token).await?;
+    if let Some(Requester(requester)) = request.extensions().get() {
+        let _ = requester.set(token.id.0);
+    }
     Permission::new(scope, &rights).require(&required(&request)?)?;
     authorizer.require_unfenced(&request, token.id)?;
     request.extensions_mut().insert(if token.id == OwnToken::ID {

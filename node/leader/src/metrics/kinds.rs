@@ -183,7 +183,7 @@ impl OperationKind {
             Query::ReadLink { .. } => OperationKind::ReadLink,
             Query::GetXattr { .. } => OperationKind::GetXattr,
             Query::ListXattrs { .. } => OperationKind::ListXattrs,
-            Query::Extents { .. } => OperationKind::Extents,
+            Query::Extents { .. } | Query::Unchanged { .. } => OperationKind::Extents,
             Query::Durability | Query::WriteBack | Query::DefersRewrites | Query::Settings => {
                 OperationKind::Setting
             }

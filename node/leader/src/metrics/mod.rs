@@ -7,6 +7,7 @@
 //!
 //! Each node counts only the requests that reach it, so commands and queries appear on the leader.
 
+pub mod clients;
 pub mod kinds;
 pub mod mounts;
 pub mod replication;
@@ -53,6 +54,8 @@ pub struct Metrics {
     pub compaction: Mutex<CompactionReport>,
     /// The reports of mounts.
     pub mounts: Mounts,
+    /// The load of the clients of HTTP and S3.
+    pub clients: clients::Clients,
     origins: RwLock<HashMap<SessionId, Origin>>,
     window: Mutex<Window<Vec<window::Totals>>>,
     /// Samples of [`Metrics::commits`].
@@ -106,6 +109,7 @@ impl Metrics {
             replication: Arc::default(),
             compaction: Mutex::default(),
             mounts: Mounts::default(),
+            clients: clients::Clients::default(),
             origins: RwLock::default(),
             window: Mutex::default(),
             commit_window: Mutex::default(),
@@ -236,6 +240,7 @@ impl Metrics {
     fn sample(&self) {
         let now = Instant::now();
         self.window.lock().add(now, self.totals());
+        self.clients.sample(now);
         self.commit_window
             .lock()
             .add(now, self.commits.snapshot().durations);

@@ -87,6 +87,29 @@ impl View {
         Ok((extents, range.end))
     }
 
+    /// Executes [`quorumfs_proto::Query::Unchanged`].
+    pub(crate) fn is_unchanged(
+        &self,
+        inode: InodeNumber,
+        version: u64,
+        range: &Range<u64>,
+    ) -> Result<bool, Failure> {
+        /// A range with more extents than this is treated as changed.
+        const EXTENTS_MAX: usize = 1 << 16;
+        let mut covered = range.start;
+        for extent in self
+            .extents_within(&self.inode(inode)?, range.clone(), EXTENTS_MAX)?
+            .0
+        {
+            let row = self.get::<Extents>(&(inode, extent.file_offset))?;
+            if extent.file_offset > covered || row.is_none_or(|row| row.version > version) {
+                return Ok(false);
+            }
+            covered = extent.file_end();
+        }
+        Ok(covered >= range.end)
+    }
+
     /// Returns the total bytes that fallocate has reserved and that have not been written yet.
     pub fn reserved_bytes(&self) -> u64 {
         self.summary.reserved_bytes

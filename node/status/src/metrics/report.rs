@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering;
 
 use super::links;
 use quorumfs_api::metrics::{
-    CachesReport, ClusterIndicators, ContentReport, HttpRow, MemoryReport, MetricsReport, OperationRow,
-    Origin, RaftReport, RefusalRow, ReplicationReport, S3Row, SpaceReport, StatusRow, Throughput,
+    CachesReport, ClusterIndicators, ContentReport, HttpClientRow, HttpRow, MemoryReport, MetricsReport,
+    OperationRow, Origin, RaftReport, RefusalRow, ReplicationReport, S3Row, SpaceReport, StatusRow,
+    Throughput,
 };
 use quorumfs_api::statistics::Latency;
 use quorumfs_api::status::{StatusRole, TaskReport};
@@ -68,9 +69,22 @@ pub fn gather(
         },
         hardware: None,
         mounts,
+        http_clients: http_clients(metrics, context),
         indicators,
         tasks,
     }
+}
+
+fn http_clients(metrics: &Metrics, context: &Context) -> Vec<HttpClientRow> {
+    const ROWS_MAX: usize = 50;
+    let view = context.view();
+    let name = |id| Some(view.token(quorumfs_metadata::TokenId(id)).ok()??.name);
+    let busiest = metrics.clients.ranked().into_iter().take(ROWS_MAX);
+    Vec::from_iter(busiest.map(|(client, rates)| HttpClientRow {
+        address: client.address.map(|address| address.to_string()),
+        token: client.token.and_then(name),
+        rates,
+    }))
 }
 
 /// Returns the report's rows for file operations and for HTTP requests.

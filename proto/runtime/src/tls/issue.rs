@@ -17,6 +17,8 @@ use x509_parser::parse_x509_certificate;
 
 use super::material::{certificates_in, sections_of};
 
+/// A name in the certificate of every node, because nginx verifies all upstream servers against one name.
+pub(super) const ANY_NODE: &str = "node.quorumfs.invalid";
 /// The default validity period of a certificate.
 pub const CERTIFICATE_DAYS: u32 = 3650;
 /// Apple's systems reject a server certificate that lasts longer.
@@ -99,6 +101,7 @@ impl Subject {
             .flat_map(|names| &names.value.general_names)
         {
             match *name {
+                GeneralName::DNSName(ANY_NODE) => {}
                 GeneralName::DNSName(host) => subject.hosts.push(host.to_string()),
                 GeneralName::IPAddress(&[a, b, c, d]) => {
                     subject.hosts.push(IpAddr::from([a, b, c, d]).to_string())
@@ -161,6 +164,8 @@ impl Subject {
                 "the certificate of a node needs a host name or IP address"
             );
             next.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+            next.subject_alt_names
+                .push(SanType::DnsName(ANY_NODE.try_into()?));
         }
         let now = OffsetDateTime::now_utc();
         let since = self

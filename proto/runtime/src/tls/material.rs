@@ -277,6 +277,8 @@ pub struct CertificateFacts {
     pub ends_unix_s: i64,
     /// Whether it has the Authority Key Identifier that strict clients require.
     pub names_issuer_key: bool,
+    /// Whether it has the name that all nodes share.
+    pub has_common_name: bool,
 }
 
 impl CertificateFacts {
@@ -291,11 +293,14 @@ impl CertificateFacts {
                 .is_ok_and(|(_, ca)| parsed.verify_signature(Some(ca.public_key())).is_ok())
         });
         let mut extensions = parsed.iter_extensions();
+        let names = parsed.subject_alternative_name().ok().flatten();
+        let common = x509_parser::extensions::GeneralName::DNSName(super::issue::ANY_NODE);
         Some(CertificateFacts {
             key: key_of(certificate)?,
             issuer: issuer.map(|ca| fingerprint(ca)),
             begins_unix_s: parsed.validity().not_before.timestamp(),
             ends_unix_s: expiry_of(certificate),
+            has_common_name: names.is_some_and(|names| names.value.general_names.contains(&common)),
             names_issuer_key: extensions.any(|found| found.oid == OID_X509_EXT_AUTHORITY_KEY_IDENTIFIER),
         })
     }

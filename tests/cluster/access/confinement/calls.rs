@@ -426,6 +426,11 @@ pub fn forbidden_reads(tree: Tree) -> Vec<Query> {
         .chain([Query::PathLocks { path: path() }, Query::SpaceAdvice])
         .chain([Query::FileUser(vec![tree.root])])
         .chain([Query::LookupAll(tree.root, path())])
+        .chain([Query::Unchanged {
+            inode: tree.root,
+            version: 1,
+            range: 0..1,
+        }])
         .chain([Query::Object {
             from: tree.root,
             path: path(),

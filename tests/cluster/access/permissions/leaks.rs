@@ -89,6 +89,7 @@ fn all_requests(document: &Value) -> Vec<(String, String)> {
             format!("/files?dir={path}"),
             format!("/files?kind=all&prefix={path}/"),
             format!("/files?sort=size&dir={path}"),
+            format!("/versions/{path}?recursive=true"),
         ];
         requests.extend(queries.map(|url| ("GET".to_string(), url)));
         requests.extend(

@@ -3,23 +3,22 @@
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
-use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
 
 use anyhow::{Context as _, bail, ensure};
-use nix::unistd::{Uid, User, getgrouplist, setgid, setgroups, setuid};
+use nix::unistd::{Uid, User};
 use quorumfs_local::joined_mounts::FILESYSTEM_TYPE;
 use quorumfs_local::settings::DEFAULT_FILE;
 use quorumfs_local::system;
 use quorumfs_runtime::mount_table;
 
-use crate::setup::service::UNIT;
+use crate::setup::service::{UNIT, run_as};
 
 /// The start of the node's error messages.
 const PREFIX: &str = "quorumfs-node: ";
 /// The properties of the unit that decide which files the node can use.
-const PROPERTIES: &str = "--property=User,Group,SupplementaryGroups,Environment,PrivateTmp,ProtectSystem,ReadWritePaths,ReadOnlyPaths,InaccessiblePaths";
+const PROPERTIES: &str = "--property=User,Group,SupplementaryGroups,AmbientCapabilities,Environment,PrivateTmp,ProtectSystem,ReadWritePaths,ReadOnlyPaths,InaccessiblePaths";
 
 /// Returns the check's output, or `None` if the node is not installed next to this program, or this user
 /// cannot act as that of the service. Fails with the reason why the node would not start.
@@ -103,10 +102,8 @@ fn as_user(user: Option<User>, program: &Path, file: &Path) -> std::io::Result<O
     for name in ["TLS_CA", "TLS_CERT", "TLS_KEY"] {
         command.env_remove(format!("QUORUMFS_{name}"));
     }
-    if let Some(User { name, uid, gid, .. }) = user {
-        let groups = getgrouplist(&std::ffi::CString::new(name)?, gid)?;
-        // SAFETY: between fork and exec only system calls are made.
-        unsafe { command.pre_exec(move || Ok(setgroups(&groups).and(setgid(gid)).and(setuid(uid))?)) };
+    if let Some(user) = user {
+        run_as(&mut command, &user)?;
     }
     command.output()
 }

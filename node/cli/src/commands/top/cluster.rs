@@ -1,10 +1,10 @@
-//! The cluster's side of `top`: its status, and the busiest mounts, tokens and kinds of operations.
+//! The cluster's side of `top`: its status, and the busiest mounts, tokens, HTTP clients and kinds of operations.
 //!
 //! Mounts describe themselves, so no text of theirs is printed with its control characters.
 
 use quorumfs_api::access::MountView;
 use quorumfs_api::load::MountRates;
-use quorumfs_api::metrics::OperationRow;
+use quorumfs_api::metrics::{HttpClientRow, OperationRow};
 use quorumfs_api_client::{Node, decode};
 use quorumfs_local::output::Column::{Left, Right};
 use quorumfs_local::output::{printable, size, table};
@@ -22,18 +22,27 @@ pub fn sample(node: &Node) -> anyhow::Result<Sample> {
     let mut mounts = None;
     let mut operations = None;
     let mut problems = Vec::new();
-    if let Some(leader) = status.leader() {
+    let mut clients = Vec::new();
+    for address in status.reachable() {
+        match node
+            .member(address)
+            .and_then(|member| member.json("/metrics?format=json"))
+        {
+            Ok(mut metrics) => {
+                // A node of the previous release reports none.
+                clients.extend(decode::<Vec<HttpClientRow>>(&metrics["http_clients"]).unwrap_or_default());
+                // The leader handles all changes, so it has their metrics.
+                if status.leader() == Some(address) {
+                    operations = metrics.get_mut("operations").map(Value::take);
+                }
+            }
+            Err(error) => problems.push(format!("cannot get the I/O activity from {address}: {error:#}")),
+        }
+    }
+    if status.leader().is_some() {
         match node.get::<Vec<MountView>>("/mounts") {
             Ok(listed) => mounts = Some(listed),
             Err(error) => problems.push(format!("cannot get the mounts: {error:#}")),
-        }
-        // The leader handles all changes, so it has their metrics.
-        match node
-            .member(leader)
-            .and_then(|leader| leader.json("/metrics?format=json"))
-        {
-            Ok(mut metrics) => operations = metrics.get_mut("operations").map(Value::take),
-            Err(error) => problems.push(format!("cannot get the I/O activity from the leader: {error:#}")),
         }
     } else {
         problems.push("the load is unknown, because no leader is reachable".to_string());
@@ -58,6 +67,26 @@ pub fn sample(node: &Node) -> anyhow::Result<Sample> {
                 .map(|(name, rates)| json!({"name": name, "rates": rates})),
         ));
     }
+    let clients = MountRates::ranked(
+        clients
+            .into_iter()
+            .map(|row| ((row.token, row.address), row.rates)),
+    );
+    let clients = Vec::from_iter(
+        clients
+            .into_iter()
+            .map(|((token, address), rates)| HttpClientRow {
+                address,
+                token,
+                rates,
+            }),
+    );
+    let names = Vec::from_iter(clients.iter().map(client_name));
+    let rows = names
+        .iter()
+        .zip(&clients)
+        .map(|(name, row)| (name.as_str(), Some(row.rates)));
+    tables += &rate_table("HTTP AND S3", rows, MOUNTS_MAX);
     tables.extend(operations.iter().map(operation_table));
     tables.extend(
         problems
@@ -67,8 +96,16 @@ pub fn sample(node: &Node) -> anyhow::Result<Sample> {
     Ok(Sample {
         text: status.screen() + &tables,
         has_failed: mounts.is_none() && operations.is_none(),
-        json: json!({"mounts": mounts, "tokens": tokens, "operations": operations, "problems": problems}),
+        json: json!({"mounts": mounts, "tokens": tokens, "http_clients": clients, "operations": operations, "problems": problems}),
     })
+}
+
+fn client_name(client: &HttpClientRow) -> String {
+    let address = client.address.as_deref().unwrap_or("other addresses");
+    client
+        .token
+        .as_ref()
+        .map_or(address.into(), |token| format!("{token} from {address}"))
 }
 
 /// Formats the first `count` of `rows`. The names come last, because they can be long.

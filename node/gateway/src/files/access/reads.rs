@@ -53,6 +53,7 @@ impl Access {
             | Query::ReadLink { .. }
             | Query::GetXattr { .. }
             | Query::Extents { .. }
+            | Query::Unchanged { .. }
             | Query::Locks { .. }
             | Query::PathLocks { .. }
             | Query::Prefetch(_)
@@ -366,7 +367,7 @@ impl Access {
         Ok(Some(file))
     }
 
-    /// Reads `range` of an open file, provided that this still has the content `version`.
+    /// Reads `range` of an open file, provided that the range is still as in the content `version`.
     pub(crate) async fn read(
         &self,
         file: &OpenFile,
@@ -376,12 +377,23 @@ impl Access {
     ) -> Result<Bytes, CallError> {
         let (handle, length) = (file.handle, (range.end - range.start) as u32);
         let progress = self.filesystem.cluster().read_progress();
-        self.call_while(progress, |filesystem| async move {
+        let may_differ = (self.caller.service.node.feature_level)() >= level::GROWING_FILES;
+        let versions = version..=if may_differ { u64::MAX } else { version };
+        let reading = self.call_while(progress, |filesystem| async move {
             filesystem
-                .read_version(handle, version, range.start, length, ahead)
+                .read_version(handle, versions, range.start, length, ahead)
                 .await
-        })
-        .await
+        });
+        let bytes = reading.await?;
+        let now = file.attributes().map_err(CallError::Rejected)?;
+        // This follows the read, so it also holds for the version that was read.
+        if may_differ
+            && now.content_version != version
+            && !self.ask(Query::unchanged(now.inode, version, range)).await?
+        {
+            return Err(CallError::Rejected(FsError::Stale));
+        }
+        Ok(bytes)
     }
 
     pub(crate) async fn read_link(&self, inode: InodeNumber) -> Result<SymlinkTarget, CallError> {

@@ -2,7 +2,7 @@
 
 /// Returns a key whose byte order is the natural order of `name`. Different names can have the same key.
 pub(super) fn natural_key(name: &[u8]) -> Vec<u8> {
-    let name = String::from_utf8_lossy(name).to_lowercase();
+    let name = super::pattern::composed(name).to_lowercase();
     let mut key = Vec::with_capacity(name.len() + 2);
     for mut run in name
         .as_bytes()

@@ -185,7 +185,7 @@ impl<'a> Fields<'a> {
     }
 
     /// Returns the digest of the canonical request.
-    fn digest(&self, head: &Parts, path: &str, parameters: &Parameters) -> Sha256 {
+    fn digest(&self, head: &Parts, (host, path): (&str, &str), parameters: &Parameters) -> Sha256 {
         let mut pairs: Vec<[String; 2]> = parameters
             .iter()
             .filter(|(name, _)| *name != "X-Amz-Signature")
@@ -198,7 +198,7 @@ impl<'a> Fields<'a> {
             text.extend_from_slice(name.as_bytes());
             text.push(b':');
             if name == "host" {
-                text.extend_from_slice(host(head).as_bytes());
+                text.extend_from_slice(host.as_bytes());
             } else {
                 for (index, value) in head.headers.get_all(name).iter().enumerate() {
                     text.extend((index > 0).then_some(b','));
@@ -239,7 +239,14 @@ impl Signature {
         let canonical = encode_path(decode(head.uri.path())?.as_bytes());
         let mut paths = vec![canonical.as_str(), head.uri.path()];
         paths.dedup();
-        let requests = paths.iter().map(|path| fields.digest(head, path, parameters));
+        // git-annex signs the host without its port.
+        let host = host(head);
+        let bare = host
+            .rsplit_once(':')
+            .filter(|(_, port)| port.parse::<u16>().is_ok());
+        let hosts = std::iter::once(host).chain(bare.map(|(name, _)| name));
+        let forms = hosts.flat_map(|host| paths.iter().map(move |path| (host, *path)));
+        let requests = forms.map(|form| fields.digest(head, form, parameters));
         Ok(Some(Signature {
             access_key: access_key.to_string(),
             claimed: fields.signature.to_string(),
