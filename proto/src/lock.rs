@@ -143,7 +143,7 @@ impl Lock {
         }
     }
 
-    /// Whether a mount requests this lock only to make the decider report its locks, for `F_GETLK`.
+    /// Whether a mount requests this lock only to make the lock delegate report its locks, for `F_GETLK`.
     pub fn is_probe(&self) -> bool {
         (self.range, self.mode) == (LockRange::PROBE, LockMode::Shared)
     }
@@ -321,7 +321,7 @@ pub enum LockResult {
     Taken {
         /// All of the session's locks on the file, if no other session has any. The session then manages
         /// locks locally, without commands, until another session requests one and it is told to report them.
-        decides: Option<Locks>,
+        delegated: Option<Locks>,
     },
     /// The request waits for conflicting locks, or for the report of the session that manages the locks
     /// locally.
@@ -333,9 +333,9 @@ pub enum LockResult {
 /// The locks on one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileLocks {
-    /// The session that manages the file's locks locally. `held` then shows its locks at the time it was
-    /// given that right.
-    pub decider: Option<SessionId>,
+    /// The lock delegate, which manages the file's locks locally. `held` then shows its locks at the time it
+    /// was given that right.
+    pub delegate: Option<SessionId>,
     /// Locks that are held.
     pub held: Locks,
     /// Pending requests, oldest first.
@@ -343,9 +343,10 @@ pub struct FileLocks {
 }
 
 impl FileLocks {
-    /// Shows the unknown locks of a decider that cannot report them as an exclusive lock on the whole file.
+    /// Shows the unknown locks of a lock delegate that cannot report them as an exclusive lock on the whole
+    /// file.
     pub fn presume_locked(&mut self) {
-        if let Some(session) = self.decider.take() {
+        if let Some(session) = self.delegate.take() {
             self.held = Locks(vec![Lock {
                 session,
                 owner: LockOwner::OpenFile(u64::MAX),
@@ -358,7 +359,7 @@ impl FileLocks {
 
     /// Removes the locks, requests and delegation of every session that `is_kept` rejects.
     pub fn retain_sessions(&mut self, is_kept: impl Fn(SessionId) -> bool) {
-        self.decider = self.decider.filter(|decider| is_kept(*decider));
+        self.delegate = self.delegate.filter(|delegate| is_kept(*delegate));
         self.held.0.retain(|held| is_kept(held.session));
         self.queue.retain(|queued| is_kept(queued.lock.session));
     }

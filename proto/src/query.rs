@@ -125,9 +125,9 @@ pub enum Query {
     },
     /// Requests whether mounts may defer rewrites: [`Reply::DefersRewrites`].
     DefersRewrites,
-    /// Requests up to [`GUESSES_MAX`] things ahead of their use, from a leader that has announced this query:
-    /// [`Reply::Prefetched`].
-    Prefetch(Vec<Guess>),
+    /// Requests up to [`PREFETCH_REQUESTS_MAX`] things ahead of their use, from a leader that has announced
+    /// this query: [`Reply::Prefetched`].
+    Prefetch(Vec<PrefetchRequest>),
     /// Requests all settings of the cluster: [`Reply::Settings`].
     Settings,
     /// Like [`Query::ListKeys`], without what the reader may not see. From [`crate::level::ACTORS`] on.
@@ -247,8 +247,8 @@ pub enum Reply {
     Keys(KeyPage),
     /// Whether mounts may defer rewrites.
     DefersRewrites(bool),
-    /// The reply to each guess, in order; `None` for a refusal.
-    Prefetched(Vec<Option<Guessed>>),
+    /// The reply to each prefetch request, in order; `None` for a refusal.
+    Prefetched(Vec<Option<PrefetchReply>>),
     /// The settings of the cluster.
     Settings(ClusterSettings),
     /// A user of one of the files, if there is any.
@@ -264,7 +264,7 @@ impl Reply {
             Reply::Extents(page) => page.extents.clone(),
             Reply::Prefetched(replies) => {
                 let extents = replies.iter().flat_map(|reply| match reply {
-                    Some(Guessed::Extents(page)) => &page.extents[..],
+                    Some(PrefetchReply::Extents(page)) => &page.extents[..],
                     _ => &[],
                 });
                 extents.copied().collect()
@@ -577,8 +577,8 @@ pub struct Space {
     pub inodes: u64,
 }
 
-/// Maximum number of guesses in one query.
-pub const GUESSES_MAX: usize = 512;
+/// Maximum number of prefetch requests in one query.
+pub const PREFETCH_REQUESTS_MAX: usize = 512;
 
 /// A request for something that an application will probably need next. The leader refuses it instead of
 /// waiting for another session's deferred changes or reporting an error, and a lease covers everything that
@@ -586,8 +586,8 @@ pub const GUESSES_MAX: usize = 512;
 ///
 /// The order of the variants is part of the encoding: append, never reorder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Guess {
-    /// Requests a page of entries with their attributes: [`Guessed::Listing`].
+pub enum PrefetchRequest {
+    /// Requests a page of entries with their attributes: [`PrefetchReply::Listing`].
     Listing {
         /// Inode number of the directory.
         inode: InodeNumber,
@@ -596,10 +596,10 @@ pub enum Guess {
         /// Approximate size of the page.
         bytes_max: u32,
     },
-    /// Requests the first extents of a file: [`Guessed::Extents`].
+    /// Requests the first extents of a file: [`PrefetchReply::Extents`].
     Extents(InodeNumber),
     /// Requests a write lease, which comes with the response's other leases if it is granted:
-    /// [`Guessed::Attributes`].
+    /// [`PrefetchReply::Attributes`].
     WriteLease {
         /// The file or directory.
         inode: InodeNumber,
@@ -608,17 +608,19 @@ pub enum Guess {
     },
 }
 
-impl Guess {
-    /// Returns the inode that the guess is about.
+impl PrefetchRequest {
+    /// Returns the inode that the request is about.
     pub fn inode(self) -> InodeNumber {
-        let (Guess::Listing { inode, .. } | Guess::Extents(inode) | Guess::WriteLease { inode, .. }) = self;
+        let (PrefetchRequest::Listing { inode, .. }
+        | PrefetchRequest::Extents(inode)
+        | PrefetchRequest::WriteLease { inode, .. }) = self;
         inode
     }
 }
 
-/// The reply to a [`Guess`] that was not refused.
+/// The reply to a [`PrefetchRequest`] that was not refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Guessed {
+pub enum PrefetchReply {
     /// A directory and its entries. An entry that cannot be leased has no attributes.
     Listing(Attributes, DirectoryPage),
     /// The first extents of a file.
@@ -627,12 +629,12 @@ pub enum Guessed {
     Attributes(Attributes),
 }
 
-impl Guessed {
-    /// Returns the attributes of the inode that the guess was about.
+impl PrefetchReply {
+    /// Returns the attributes of the inode that the request was about.
     pub fn attributes(&self) -> &Attributes {
-        let (Guessed::Listing(attributes, _)
-        | Guessed::Extents(ExtentsPage { attributes, .. })
-        | Guessed::Attributes(attributes)) = self;
+        let (PrefetchReply::Listing(attributes, _)
+        | PrefetchReply::Extents(ExtentsPage { attributes, .. })
+        | PrefetchReply::Attributes(attributes)) = self;
         attributes
     }
 }

@@ -98,7 +98,7 @@ mod durability {
 /// Nodes that fail, leave or cannot be found.
 mod failover {
     mod damage;
-    mod full_relay;
+    mod full_forwarder;
     mod interrupts;
     mod leaders;
     mod membership;

@@ -1,4 +1,4 @@
-//! P6: a node that dies, stalls, slows down or is partitioned in the middle of a chain, or as a stand-in,
+//! P6: a node that dies, stalls, slows down or is partitioned in the middle of a chain, or as a relay,
 //! costs no data and no long pause.
 
 use std::process::Command;
@@ -87,7 +87,7 @@ fn writes_outlast(
 }
 
 #[test]
-fn p6_writes_outlast_a_relay_that_dies() {
+fn p6_writes_outlast_a_forwarder_that_dies() {
     writes_outlast(
         "chains-death",
         PAUSE_MAX,
@@ -97,7 +97,7 @@ fn p6_writes_outlast_a_relay_that_dies() {
 }
 
 #[test]
-fn p6_writes_outlast_a_relay_that_stalls() {
+fn p6_writes_outlast_a_forwarder_that_stalls() {
     writes_outlast(
         "chains-stall",
         PAUSE_MAX,
@@ -107,7 +107,7 @@ fn p6_writes_outlast_a_relay_that_stalls() {
 }
 
 #[test]
-fn p6_writes_outlast_a_relay_that_cannot_reach_the_other_followers() {
+fn p6_writes_outlast_a_forwarder_that_cannot_reach_the_other_followers() {
     let cut = |is_cut| {
         move |cluster: &Cluster, slot| {
             for other in cluster.followers().into_iter().filter(|other| *other != slot) {
@@ -119,7 +119,7 @@ fn p6_writes_outlast_a_relay_that_cannot_reach_the_other_followers() {
 }
 
 #[test]
-fn p6_writes_outlast_a_relay_whose_link_gets_slow() {
+fn p6_writes_outlast_a_forwarder_whose_link_gets_slow() {
     let limit = |mbit: u64| {
         move |cluster: &Cluster, slot| machine_of(cluster, slot).set_bandwidth(Some(mbit * 1_000_000))
     };
@@ -127,7 +127,7 @@ fn p6_writes_outlast_a_relay_whose_link_gets_slow() {
 }
 
 #[test]
-fn a_long_write_leaves_its_only_relay_when_that_gets_slow() {
+fn a_long_write_leaves_its_only_forwarder_when_that_gets_slow() {
     const MBIT: u64 = 40;
     const BYTES: usize = 240 * MIB;
     let sandbox = stage("chains-long");
@@ -141,8 +141,8 @@ fn a_long_write_leaves_its_only_relay_when_that_gets_slow() {
         .followers()
         .into_iter()
         .map(|slot| machine_of(&cluster, slot));
-    let relay = followers.max_by_key(|machine| machine.sent_bytes());
-    relay.expect("a follower").set_bandwidth(Some(2_000_000));
+    let forwarder = followers.max_by_key(|machine| machine.sent_bytes());
+    forwarder.expect("a follower").set_bandwidth(Some(2_000_000));
     let took = job.wait();
     assert!(
         took <= link_time(MBIT, BYTES).mul_f64(1.05) + SLOWDOWN_PAUSE_MAX,
@@ -192,7 +192,7 @@ fn p6_mount_follows_replaced_members() {
 }
 
 #[test]
-fn p6_writes_outlast_a_stand_in_that_returns_just_in_time() {
+fn p6_writes_outlast_a_relay_that_returns_just_in_time() {
     let sandbox = stage("chains-return");
     let cluster = Cluster::builder(&sandbox).nodes(5).start();
     let lan = Lan::new(&cluster, 1);
@@ -238,7 +238,7 @@ fn p6_writes_outlast_a_stand_in_that_returns_just_in_time() {
         let took = job.wait();
         eprintln!("measured: away for {away_ms} ms, the longest write took {took:?}");
         longest = longest.max(took);
-        // The mount avoids a stand-in that has failed.
+        // The mount avoids a relay that has failed.
         sleep(Duration::from_secs(11));
     }
     assert!(longest <= PAUSE_MAX, "{longest:?}");

@@ -133,7 +133,7 @@ fn slow_stream_causes_no_election() {
 }
 
 #[test]
-fn stand_ins_get_each_chunk_once() {
+fn relays_get_each_chunk_once() {
     let sandbox = stage("links-slow-uplink");
     let cluster = Cluster::builder(&sandbox).nodes(5).start();
     let lan = Lan::new(&cluster, 1);
@@ -146,7 +146,7 @@ fn stand_ins_get_each_chunk_once() {
 
 #[test]
 fn writers_exceed_leader_link() {
-    let sandbox = stage("links-stand-ins");
+    let sandbox = stage("links-relays");
     let link_times = |name: &str, arguments: &[&str]| {
         let cluster = Cluster::builder(&sandbox)
             .name(name)

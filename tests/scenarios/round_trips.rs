@@ -39,7 +39,7 @@ const SHARED_FILLING: Cost = [20, 5, 110, 0, 230];
 const POLLED_COPY: Cost = [5, 2, 90, 0, 120];
 /// For `RANDOM_FILES` files.
 const RANDOM_READS: Cost = [36, 18, 0, 34, 64];
-/// The seed decides how many guesses are made, so the nodes send 3.2 to 4.2 times the size of the files.
+/// The seed decides how much is prefetched, so the nodes send 3.2 to 4.2 times the size of the files.
 const RANDOM_READ_BYTES_MAX: usize = 5 * RANDOM_FILES * FILE_BYTES;
 /// Timing decides where the queue is cut into commands.
 const COMMAND_JITTER: u64 = 2;
@@ -196,13 +196,13 @@ fn tight_quota_adds_no_round_trips() {
 }
 
 #[test]
-fn guesses_do_no_harm() {
-    let sandbox = stage("round-trips-guesses");
+fn prefetches_do_no_harm() {
+    let sandbox = stage("round-trips-prefetches");
     let mut report = Report::default();
     let (cluster, writer) = start_with_tree(&sandbox);
     writer.unmount();
     // The order matters: nobody has read the skipped directory during the first three.
-    write_beside_guesses(&cluster, &mut report);
+    write_beside_prefetches(&cluster, &mut report);
     read_beside_write_lease(&cluster, &mut report);
     check_access_times(&cluster);
     read_at_random(&cluster, &mut report);
@@ -210,7 +210,7 @@ fn guesses_do_no_harm() {
     report.finish();
 }
 
-fn write_beside_guesses(cluster: &Cluster, report: &mut Report) {
+fn write_beside_prefetches(cluster: &Cluster, report: &mut Report) {
     let mut commands_after_reading = |what, directories: usize, mode| {
         sleep(USE_EXPIRY);
         let reader = Remote::new(cluster);
@@ -219,7 +219,7 @@ fn write_beside_guesses(cluster: &Cluster, report: &mut Report) {
         let statistics = reader.run(async |shell| Ok(shell.0.fs.request_statistics()));
         assert!(
             directories == 0 || statistics.guesses > statistics.prefetch_hits,
-            "no guess is unused"
+            "no prefetch is unused"
         );
         let changing = measure(&writer, async move |shell| {
             for path in (SKIPPED..DIRECTORIES).flat_map(files_in) {
@@ -233,8 +233,8 @@ fn write_beside_guesses(cluster: &Cluster, report: &mut Report) {
         cost[COMMANDS]
     };
     let alone = commands_after_reading("chmod alone", 0, 0o600);
-    let beside = commands_after_reading("chmod beside guesses", SKIPPED, 0o640);
-    report.limit("commands beside guesses", beside, alone + COMMAND_JITTER);
+    let beside = commands_after_reading("chmod beside prefetches", SKIPPED, 0o640);
+    report.limit("commands beside prefetches", beside, alone + COMMAND_JITTER);
 }
 
 fn read_beside_write_lease(cluster: &Cluster, report: &mut Report) {
@@ -434,7 +434,7 @@ fn measure(mount: &Remote, work: impl AsyncFnOnce(Shell) -> Outcome + Send + 'st
         shell.sync().await?;
         let after = shell.0.fs.request_statistics();
         println!(
-            "{} guesses, {} hits",
+            "{} prefetched, {} hits",
             after.guesses - before.guesses,
             after.prefetch_hits - before.prefetch_hits
         );

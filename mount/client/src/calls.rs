@@ -138,7 +138,7 @@ impl Protocol for Calls {
     /// immediately. The write leases stay in force at the leader until this client has committed its deferred
     /// changes and returned the leases.
     fn ended(cluster: &Arc<Cluster>) {
-        cluster.nodes(NodeAddresses::forbid_stand_ins);
+        cluster.nodes(NodeAddresses::forbid_relays);
         cluster.clock().forget_round_trip();
         let lease = cluster.lease();
         let Some(holder) = lease.holder() else {

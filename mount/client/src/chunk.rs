@@ -250,13 +250,13 @@ impl FreshChunk {
         }
     }
 
-    /// Returns the message that tells the leader which nodes a stand-in has stored the chunk on.
+    /// Returns the message that tells the leader which nodes a relay has stored the chunk on.
     pub(crate) fn report(&self, holders: Vec<wire::NodeRef>) -> wire::PutChunkRequest {
         let length = self.payload().len() as u32;
         wire::PutChunkRequest {
             payload: Bytes::new(),
             block_crcs: Vec::new(),
-            report: Some(wire::StandInReport { length, holders }),
+            report: Some(wire::RelayReport { length, holders }),
             ..self.request()
         }
     }

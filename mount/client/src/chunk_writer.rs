@@ -1,8 +1,8 @@
-//! Stores chunks on f + 1 members (P2): through the leader, or through a stand-in whose result the leader
+//! Stores chunks on f + 1 members (P2): through the leader, or through a relay whose result the leader
 //! verifies.
 //!
 //! Invariants: the bytes in flight are bounded by a window. A put is idempotent, because the chunk id
-//! identifies the data. A put succeeds only on a response from the leader. If a stand-in fails in any way,
+//! identifies the data. A put succeeds only on a response from the leader. If a relay fails in any way,
 //! the chunk is put through the leader instead.
 
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::chunk::FreshChunk;
 use crate::cluster::Cluster;
 use crate::connector::Purpose;
 use crate::leader_link::{LeaderLink, LinkOutcome, Protocol};
-use crate::stand_ins::StandIns;
+use crate::relays::Relays;
 
 /// Maximum number of retries of a chunk that arrives corrupt. After that, the data in this process is assumed
 /// to be corrupt.
@@ -28,11 +28,11 @@ const CORRUPT_MAX: u32 = 4;
 /// The smallest window: enough to keep this link busy while earlier chunks travel the next two hops of their
 /// replication chains, even if several chains meet on one link.
 const WINDOW_BYTES_MIN: usize = 11 << 20;
-/// Interval at which the leader is told of a put that is still on its way to a stand-in. The leader evicts a
+/// Interval at which the leader is told of a put that is still on its way to a relay. The leader evicts a
 /// client that makes no progress, and would otherwise not see this.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The protocol of chunk puts. Small chunks and reports about stand-ins have a connection on which they do
+/// The protocol of chunk puts. Small chunks and reports about relays have a connection on which they do
 /// not wait behind bulk data.
 #[derive(Clone)]
 pub(crate) struct Puts<const IS_BULK: bool>;
@@ -75,7 +75,7 @@ pub(crate) struct ChunkWriter {
     pub(crate) bulk: LeaderLink<Puts<true>>,
     pub(crate) small: LeaderLink<Puts<false>>,
     pub(crate) checksums: Checksums,
-    stand_ins: StandIns,
+    relays: Relays,
     window: Window,
 }
 
@@ -85,14 +85,14 @@ impl ChunkWriter {
             bulk: LeaderLink::new(cluster.clone()),
             small: LeaderLink::new(cluster.clone()),
             checksums: Checksums::default(),
-            stand_ins: StandIns::new(cluster),
+            relays: Relays::new(cluster),
             window: Window::new(WINDOW_BYTES_MIN, bytes_in_flight_max),
         }
     }
 
-    /// Ends the streams to stand-ins.
+    /// Ends the streams to relays.
     pub(crate) fn close(&self) {
-        self.stand_ins.close();
+        self.relays.close();
     }
 
     /// Returns when f + 1 members hold `chunk`, however long that takes.
@@ -109,7 +109,7 @@ impl ChunkWriter {
             self.checksums.compute(chunk).await;
         }
         let transfer = cluster.uploads.begin(chunk.payload().len());
-        if !Box::pin(self.put_through_stand_in(chunk)).await
+        if !Box::pin(self.put_through_relay(chunk)).await
             && let Err(error) = self.put_through_leader(chunk).await
         {
             transfer.refuse();
@@ -120,12 +120,12 @@ impl ChunkWriter {
         Ok(())
     }
 
-    /// Returns whether a stand-in has replicated `chunk`, and the leader has confirmed that.
-    async fn put_through_stand_in(&self, chunk: &FreshChunk) -> bool {
-        let Some(stand_in) = self.stand_ins.choose(chunk) else {
+    /// Returns whether a relay has replicated `chunk`, and the leader has confirmed that.
+    async fn put_through_relay(&self, chunk: &FreshChunk) -> bool {
+        let Some(relay) = self.relays.choose(chunk) else {
             return false;
         };
-        let mut putting = std::pin::pin!(self.stand_ins.put(&stand_in, chunk));
+        let mut putting = std::pin::pin!(self.relays.put(&relay, chunk));
         let holders = loop {
             match tokio::time::timeout(PROGRESS_INTERVAL, &mut putting).await {
                 Ok(holders) => break holders,

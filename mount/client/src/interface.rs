@@ -248,7 +248,7 @@ pub trait Cluster: Send + Sync + 'static {
         Duration::ZERO
     }
 
-    /// Returns the numbers of requests so far, without those of guesses and their hits.
+    /// Returns the numbers of requests so far, without those of prefetched items and their hits.
     fn request_statistics(&self) -> RequestStatistics {
         RequestStatistics::default()
     }

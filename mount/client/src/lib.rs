@@ -5,7 +5,7 @@
 //!
 //! 1. [`Cluster::new_chunk`] assigns the data a chunk ID of this session. From then on the low-water mark of
 //!    the session's mutations stays at or below the chunk.
-//! 2. [`Cluster::put_chunk`] sends the chunk to the leader or a stand-in, and waits until the leader knows
+//! 2. [`Cluster::put_chunk`] sends the chunk to the leader or a relay, and waits until the leader knows
 //!    that f + 1 members hold it (P2).
 //! 3. [`Cluster::mutate`] takes a lane, identifies the command by (session, lane, sequence) and sends it over
 //!    the stream of calls to the current leader. It retries with the same ID until there is a result (P4,
@@ -27,7 +27,7 @@
 //! - `mutation`: runs one mutation exactly once.
 //! - `session`, `lanes`, `chunk`: the state of one session.
 //! - `calls`, `chunk_writer`, `chunk_reader`: the three streams. `sources` ranks the nodes to read from.
-//!   `chunk_file` reads from the files of a node on this machine. `stand_ins` sends chunks to their holders.
+//!   `chunk_file` reads from the files of a node on this machine. `relays` sends chunks to their holders.
 //! - `leader_link`: a stream that follows the leader and resends unanswered requests, over the multiplexer of
 //!   `quorumfs_wire::calls`.
 //! - `cluster`: the leader and the addresses of all nodes. `discovery` evaluates the responses of the nodes,
@@ -66,6 +66,7 @@ mod options;
 mod own_node;
 mod questions;
 mod reclaim;
+mod relays;
 mod remembered;
 mod renewal;
 mod reserve;
@@ -73,7 +74,6 @@ mod retired;
 mod runs;
 mod session;
 mod sources;
-mod stand_ins;
 mod tickets;
 mod time_limit;
 mod token_file;

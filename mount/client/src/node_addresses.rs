@@ -39,8 +39,8 @@ pub(crate) struct NodeAddresses {
     /// The placement that a leader last reported. It is a hint: any node serves any chunk.
     layout: Option<Layout>,
     groups: KnownGroups,
-    allows_stand_ins: bool,
-    allows_own_stand_in: bool,
+    allows_relays: bool,
+    allows_own_relay: bool,
     /// Whether the nodes compute the SHA-256 of the chunks of a client with a mount token.
     pub(crate) returns_digests: bool,
 }
@@ -179,29 +179,25 @@ impl NodeAddresses {
 
     /// Returns the addresses of the holders to which the leader lets `chunk` go directly, beginning with the
     /// client's `own` node.
-    pub(crate) fn stand_ins_for(&self, chunk: ChunkId, own: Option<NodeId>) -> Vec<String> {
+    pub(crate) fn relays_for(&self, chunk: ChunkId, own: Option<NodeId>) -> Vec<String> {
         let own = self
             .members
             .iter()
-            .find(|member| self.allows_own_stand_in && Some(member.id) == own);
-        if own.is_none() && !self.allows_stand_ins {
+            .find(|member| self.allows_own_relay && Some(member.id) == own);
+        if own.is_none() && !self.allows_relays {
             return Vec::new();
         }
         let holders = self.holders_of(chunk);
         let own = own
             .map(|member| self.address_of(member))
             .filter(|own| self.stores_data(own) && (holders.is_empty() || holders.contains(own)));
-        let others = if self.allows_stand_ins {
-            holders
-        } else {
-            Vec::new()
-        };
+        let others = if self.allows_relays { holders } else { Vec::new() };
         own.into_iter().chain(others).unique().collect()
     }
 
-    /// Stops using stand-ins, because the next leader may not allow them.
-    pub(crate) fn forbid_stand_ins(&mut self) {
-        (self.allows_stand_ins, self.allows_own_stand_in) = (false, false);
+    /// Stops using relays, because the next leader may not allow them.
+    pub(crate) fn forbid_relays(&mut self) {
+        (self.allows_relays, self.allows_own_relay) = (false, false);
     }
 
     /// Adopts the members and the placement that the leader has sent.
@@ -226,8 +222,8 @@ impl NodeAddresses {
         } else {
             Some(Layout::new(nodes, replicas))
         };
-        self.allows_stand_ins = view.allows_stand_ins;
-        self.allows_own_stand_in = view.allows_own_stand_in;
+        self.allows_relays = view.allows_relays;
+        self.allows_own_relay = view.allows_own_relay;
         self.returns_digests = view.returns_digests;
     }
 
@@ -410,18 +406,18 @@ mod tests {
             members: Vec::from([1, 2, 3].map(|slot| member(slot).into())),
             voters: Vec::from([1, 2].map(|slot| member(slot).id.into())),
             replicas: 2,
-            allows_own_stand_in: true,
+            allows_own_relay: true,
             ..ClusterView::default()
         });
         let chunk = ChunkId {
             session: quorumfs_proto::SessionId(1),
             counter: 1,
         };
-        assert_eq!(nodes.stand_ins_for(chunk, Some(member(2).id)), ["node2:3030"]);
-        assert!(nodes.stand_ins_for(chunk, Some(member(3).id)).is_empty());
-        assert!(nodes.stand_ins_for(chunk, None).is_empty());
-        nodes.forbid_stand_ins();
-        assert!(nodes.stand_ins_for(chunk, Some(member(2).id)).is_empty());
+        assert_eq!(nodes.relays_for(chunk, Some(member(2).id)), ["node2:3030"]);
+        assert!(nodes.relays_for(chunk, Some(member(3).id)).is_empty());
+        assert!(nodes.relays_for(chunk, None).is_empty());
+        nodes.forbid_relays();
+        assert!(nodes.relays_for(chunk, Some(member(2).id)).is_empty());
     }
 
     #[test]

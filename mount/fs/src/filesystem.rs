@@ -241,11 +241,11 @@ impl<C: Cluster> Filesystem<C> {
         self.mount.chunks.statistics()
     }
 
-    /// Returns the numbers of requests to the cluster, and of guesses and their hits.
+    /// Returns the numbers of requests to the cluster, and of prefetched items and their hits.
     pub fn request_statistics(&self) -> RequestStatistics {
-        let (guesses, prefetch_hits) = self.metadata.prefetcher.counts();
+        let (prefetched, prefetch_hits) = self.metadata.prefetcher.counts();
         RequestStatistics {
-            guesses,
+            guesses: prefetched,
             prefetch_hits,
             ..self.cluster().request_statistics()
         }
@@ -386,7 +386,7 @@ impl<C: Cluster> LeaseHolder for Recalls<C> {
         let Some(filesystem) = self.0.upgrade() else {
             return Vec::new();
         };
-        // A mere guess must not stay leased because its siblings are in use.
+        // A directory that was only prefetched must not stay leased because its siblings are in use.
         let inodes = filesystem.metadata.prefetcher.without_unused_leases(inodes);
         let view = &filesystem.mount.leases.lock().view;
         let cached = inodes.iter().filter_map(|inode| view.peek_attributes(*inode));

@@ -213,7 +213,7 @@ impl<C: Cluster> FileLocks<C> {
             }
             let known = self.metadata.ask(Query::locks(inode)).await?;
             drop(state);
-            if known.decider.is_none() {
+            if known.delegate.is_none() {
                 return Ok(known.held.first_conflict(&lock));
             }
             // Only the mount with the delegation knows its locks. A probe lock makes it report them.
@@ -291,8 +291,8 @@ impl<C: Cluster> FileLocks<C> {
             .send_locks(file.inode, LockAction::Take { lock, waits })
             .await
         {
-            Ok(LockResult::Taken { decides }) => {
-                if decides.is_some() {
+            Ok(LockResult::Taken { delegated }) => {
+                if delegated.is_some() {
                     // Other grants in the reply are not adopted: their waiters, if they are still there,
                     // repeat their requests.
                     state.manager = LockManager::Mount;
@@ -326,12 +326,12 @@ impl<C: Cluster> FileLocks<C> {
         }
         let known = uninterruptible(self.metadata.ask(Query::locks(file.inode))).await?;
         if known.queue.iter().any(|queued| queued.lock == lock) {
-            // A probe waits only for a decider. The leader shows none once that mount has been evicted.
-            if lock.is_probe() && known.decider.is_none() {
+            // A probe waits only for a lock delegate. The leader shows none once that mount has been evicted.
+            if lock.is_probe() && known.delegate.is_none() {
                 return Err(FsError::WouldBlock);
             }
             Ok(Progress::Queued)
-        } else if known.decider.is_none() && known.held.covers(&lock) {
+        } else if known.delegate.is_none() && known.held.covers(&lock) {
             self.accept(file, &mut state, handle, lock).await
         } else {
             Ok(Progress::Open)
@@ -533,7 +533,7 @@ impl<C: Cluster> FileLocks<C> {
             // This mount was paused or partitioned. Its session may have expired, and another mount may hold
             // the lock.
             let known = self.metadata.ask(Query::locks(file.inode)).await?;
-            if known.decider != Some(state.session) {
+            if known.delegate != Some(state.session) {
                 state.manager = LockManager::Unknown;
             }
         }

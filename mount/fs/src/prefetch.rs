@@ -2,11 +2,11 @@
 //!
 //! Calls report what they use, and whether it was there. From that, a [`walk`] for each [`Kind`] of need
 //! learns where the application is and how densely it uses the entries there. One task sends the unused ones
-//! in [`round`]s: a query with all guesses, and then their reads.
+//! in [`round`]s: a query with all prefetch requests, and then their reads.
 //!
 //! Invariants:
-//! - Guesses only fill the caches, under the same rules as other replies. They affect nothing but speed, and
-//!   report no error.
+//! - Prefetches only fill the caches, under the same rules as other replies. They affect nothing but speed,
+//!   and report no error.
 //! - Only one round is in flight, and it occupies the link for a few round trips, so other requests never
 //!   queue long behind it.
 //! - A call waits only for rounds that bring what it needs, or are about to, and only for as long as a round
@@ -27,14 +27,14 @@ use parking_lot::Mutex;
 use quick_cache::UnitWeighter;
 use quorumfs_client::Covered;
 use quorumfs_proto::limits::{FILE_BYTES_MAX, LEASE_MS};
-use quorumfs_proto::query::{Guess, Guessed};
+use quorumfs_proto::query::{PrefetchReply, PrefetchRequest};
 use quorumfs_proto::{Extent, FsError, InodeNumber, Name, Operation, Query, Reply};
 use tokio::sync::Notify;
 
 use self::round::{PAGE_BYTES, Round, Selection, head_of};
 pub(crate) use self::walk::Kind;
 use self::walk::{Places, RECORDS_MAX, Walk};
-use crate::caches::cell::parts_of;
+use crate::caches::block_range::parts_of;
 use crate::caches::chunk_cache::SMALL_FILE_BYTES_MAX;
 use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::handles::OpenFile;
@@ -71,7 +71,7 @@ const PAGES_MAX: usize = 32;
 /// second.
 const PLACES_MAX: usize = 16 << 10;
 
-/// Guesses what applications need next.
+/// Fetches what applications will probably need next.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub(crate) struct Prefetcher<C: Cluster> {
     mount: Arc<Mount<C>>,
@@ -89,14 +89,14 @@ struct State {
     walks: [(Walk, Instant); Kind::ALL.len()],
     /// The pages that lookups have called for: a directory and a cookie.
     pages: Vec<(InodeNumber, u64)>,
-    /// The directories whose write leases were guessed, and that have not been changed since.
+    /// The directories whose write leases were prefetched, and that have not been changed since.
     unused_leases: HashSet<InodeNumber, RandomState>,
     is_running: bool,
     in_flight: HashSet<(Kind, InodeNumber), RandomState>,
     round_began: Instant,
     round_bytes: u64,
     queried_at: Instant,
-    guesses: u64,
+    prefetched: u64,
     hits: u64,
 }
 
@@ -110,9 +110,9 @@ impl State {
         walk
     }
 
-    fn is_about_to_guess(&self, file: InodeNumber) -> bool {
+    fn is_about_to_prefetch(&self, file: InodeNumber) -> bool {
         let (walk, _) = &self.walks[Kind::Data as usize];
-        walk.is_about_to_guess(file, &self.places)
+        walk.is_about_to_prefetch(file, &self.places)
     }
 
     fn note_place(&mut self, inode: InodeNumber, directory: InodeNumber, name: &Name) {
@@ -138,7 +138,7 @@ impl<C: Cluster> Prefetcher<C> {
             round_began: Instant::now(),
             round_bytes: ROUND_BYTES_AT_FIRST,
             queried_at: Instant::now(),
-            guesses: 0,
+            prefetched: 0,
             hits: 0,
         };
         Prefetcher {
@@ -149,13 +149,13 @@ impl<C: Cluster> Prefetcher<C> {
         }
     }
 
-    /// Returns the numbers of guesses and of their hits.
+    /// Returns the numbers of prefetched items and of their hits.
     pub(crate) fn counts(&self) -> (u64, u64) {
         let state = self.state.lock();
-        (state.guesses, state.hits)
+        (state.prefetched, state.hits)
     }
 
-    /// Returns `inodes` without the directories whose write leases are unused guesses.
+    /// Returns `inodes` without the directories whose prefetched write leases are unused.
     pub(crate) fn without_unused_leases(&self, inodes: &[InodeNumber]) -> Vec<InodeNumber> {
         let unused = &self.state.lock().unused_leases;
         Vec::from_iter(inodes.iter().filter(|inode| !unused.contains(*inode)).copied())
@@ -169,7 +169,7 @@ impl<C: Cluster> Prefetcher<C> {
     pub(crate) fn note_query(&self, query: &Query) {
         let mut state = self.state.lock();
         // Smaller rounds would only cause more misses like this one.
-        if !matches!(query, Query::Extents { inode, .. } if state.is_about_to_guess(*inode)) {
+        if !matches!(query, Query::Extents { inode, .. } if state.is_about_to_prefetch(*inode)) {
             state.queried_at = Instant::now();
         }
     }
@@ -248,7 +248,7 @@ impl<C: Cluster> Prefetcher<C> {
     /// rounds before that one, because they would otherwise fetch one by one what is about to arrive
     /// together.
     pub(crate) async fn before_open(&self, inode: InodeNumber) {
-        let is_coming = |state: &State| state.is_running && state.is_about_to_guess(inode);
+        let is_coming = |state: &State| state.is_running && state.is_about_to_prefetch(inode);
         let (extents, _) = Query::extents(inode, 0, FILE_BYTES_MAX, EXTENTS_OF_FILE_MAX).into_parts();
         if is_coming(&self.state.lock()) && self.mount.leases.cached_reply(&extents).is_none() {
             self.wait_while(is_coming).await;
@@ -414,14 +414,14 @@ impl<C: Cluster> Prefetcher<C> {
         }
         state.is_running = !round.provided.is_empty() && self.is_enabled();
         state.is_running.then(|| {
-            state.guesses += round.provided.len() as u64;
+            state.prefetched += round.provided.len() as u64;
             state.in_flight.extend(&round.provided);
             if state.unused_leases.len() >= RECORDS_MAX {
                 state.unused_leases.clear();
             }
-            for guess in &round.guesses {
-                if matches!(guess, Guess::WriteLease { inode, directory } if inode == directory) {
-                    state.unused_leases.insert(guess.inode());
+            for request in &round.requests {
+                if matches!(request, PrefetchRequest::WriteLease { inode, directory } if inode == directory) {
+                    state.unused_leases.insert(request.inode());
                 }
             }
             state.round_began = Instant::now();
@@ -461,10 +461,10 @@ impl<C: Cluster> Prefetcher<C> {
 
     /// Returns the number of bytes that have arrived.
     async fn fetch(&self, round: &Round) -> u64 {
-        let metadata_bytes = if round.guesses.is_empty() {
+        let metadata_bytes = if round.requests.is_empty() {
             0
         } else {
-            self.ask(&round.guesses).await
+            self.ask(&round.requests).await
         };
         if round.heads.is_empty() {
             return metadata_bytes;
@@ -484,34 +484,34 @@ impl<C: Cluster> Prefetcher<C> {
         metadata_bytes + read.iter().sum::<u64>()
     }
 
-    /// Sends `guesses`, and caches the replies like those to ordinary queries. Returns their approximate
+    /// Sends `requests`, and caches the replies like those to ordinary queries. Returns their approximate
     /// size.
-    async fn ask(&self, guesses: &[Guess]) -> u64 {
+    async fn ask(&self, requests: &[PrefetchRequest]) -> u64 {
         let leases = &self.mount.leases;
         let mut entries = 0;
         let undecided = leases.undecided();
         let Covered { value, as_of, lease } = self
             .mount
             .cluster
-            .query_covered(Query::Prefetch(guesses.to_vec()))
+            .query_covered(Query::Prefetch(requests.to_vec()))
             .await;
         let Ok(Reply::Prefetched(replies)) = value else {
             return 0;
         };
-        for (guess, reply) in guesses.iter().zip(replies) {
-            let inode = guess.inode();
-            let (query, reply) = match (*guess, reply) {
-                (Guess::Listing { after, .. }, Some(Guessed::Listing(directory, value))) => {
+        for (request, reply) in requests.iter().zip(replies) {
+            let inode = request.inode();
+            let (query, reply) = match (*request, reply) {
+                (PrefetchRequest::Listing { after, .. }, Some(PrefetchReply::Listing(directory, value))) => {
                     entries += value.entries.len() as u64;
                     leases.keep_page(inode, after, Covered { value, as_of, lease }, undecided);
                     (Query::Attributes { inode }, Reply::Attributes(directory))
                 }
-                (_, Some(Guessed::Extents(page))) => {
+                (_, Some(PrefetchReply::Extents(page))) => {
                     let (query, _) =
                         Query::extents(inode, 0, FILE_BYTES_MAX, EXTENTS_OF_FILE_MAX).into_parts();
                     (query, Reply::Extents(page))
                 }
-                (_, Some(Guessed::Attributes(found))) => {
+                (_, Some(PrefetchReply::Attributes(found))) => {
                     (Query::Attributes { inode }, Reply::Attributes(found))
                 }
                 _ => continue,

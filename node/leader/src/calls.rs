@@ -465,8 +465,8 @@ impl LeaderCalls {
             self.snapshots.note_read(query);
         }
         match query {
-            Query::Prefetch(guesses) => {
-                return Box::pin(self.prefetch(session, guesses, token, call, request)).await;
+            Query::Prefetch(prefetches) => {
+                return Box::pin(self.prefetch(session, prefetches, token, call, request)).await;
             }
             Query::FileUser(files) if token.is_none() && files.len() <= FILES_ASKED_MAX => {
                 let user = Box::pin(self.file_user(session, files)).await?;
@@ -529,15 +529,15 @@ impl LeaderCalls {
         }
         self.leases.settle(session, &shown, as_of).await;
         if let (Query::Locks { inode }, Ok(Reply::Locks(file))) = (query, &mut answer)
-            && let Some(decider) = file.decider
+            && let Some(delegate) = file.delegate
         {
-            if decider != session && self.sessions.presence.is_absent(decider) {
+            if delegate != session && self.sessions.presence.is_absent(delegate) {
                 // A test for locks would otherwise wait until that session expires.
                 file.presume_locked();
             } else if !file.queue.is_empty() {
                 // The caller is waiting for the session that manages these locks. Notify that session again,
                 // in case it missed the notice.
-                self.leases.locks_changed(&[(decider, *inode)]);
+                self.leases.locks_changed(&[(delegate, *inode)]);
             }
         }
         match (query, &answer) {

@@ -29,7 +29,7 @@ use quorumfs_leases::wanted::WantedWrites;
 use quorumfs_metadata::{Failure, RecordedLeases, View};
 use quorumfs_proto::lease::{Allowance, ChangedInode, Recall};
 use quorumfs_proto::limits::LEASE_MS;
-use quorumfs_proto::query::{DirectoryPage, Guessed};
+use quorumfs_proto::query::{DirectoryPage, PrefetchReply};
 use quorumfs_proto::settings::{ClusterSettings, Setting};
 use quorumfs_proto::{Attributes, InodeNumber, SessionId};
 use quorumfs_wire::{CallRequest, LeaseGrant};
@@ -68,7 +68,7 @@ const UNCONFIRMED_LEASE_MIN: Duration = Duration::from_millis(LEASE_MS as u64 * 
 /// these.
 const QUERIES_PER_FILE: u32 = 4;
 
-/// Maximum time that a batch of guessed write leases waits for readers to yield. The rest of the batch is
+/// Maximum time that a batch of prefetched write leases waits for readers to yield. The rest of the batch is
 /// granted without them.
 const YIELD_TIME_MAX: Duration = Duration::from_millis(250);
 
@@ -352,20 +352,20 @@ impl Leases {
             .grant_names(session, directory, as_of, self.now());
     }
 
-    /// Like [`Leases::grant`], for the `replies` to guesses. Removes from them whatever cannot be leased
-    /// immediately.
-    pub fn grant_guesses(
+    /// Like [`Leases::grant`], for the `replies` to prefetch requests. Removes from them whatever cannot be
+    /// leased immediately.
+    pub fn grant_prefetches(
         &self,
         call: &LeaseCall,
-        replies: &mut Vec<Option<Guessed>>,
+        replies: &mut Vec<Option<PrefetchReply>>,
         as_of: u64,
         offer: Option<WriteOffer>,
     ) -> LeaseGrant {
         let mut grant = self.grant_with(call, as_of, offer, |table, now| {
-            let mut is_granted = |inode| table.grant_guess(call.session, inode, as_of, now);
+            let mut is_granted = |inode| table.grant_prefetch(call.session, inode, as_of, now);
             for reply in replies.iter_mut() {
                 reply.take_if(|reply| !is_granted(reply.attributes().inode));
-                if let Some(Guessed::Listing(_, page)) = reply {
+                if let Some(PrefetchReply::Listing(_, page)) = reply {
                     for entry in &mut page.entries {
                         entry
                             .attributes

@@ -2,7 +2,7 @@
 //!
 //! 1. [`WritePath::put_chunk`] replicates a chunk (`chain`). It returns once a quorum (`Placement::quorum`)
 //!    has the chunk on disk, and remembers the holders. With more nodes than replicas, a client may instead
-//!    send the chunk to one of its holders ([`WritePath::stand_in`]) and report that to the leader, which
+//!    send the chunk to one of its holders ([`WritePath::relay`]) and report that to the leader, which
 //!    checks with the holders ([`WritePath::verify_put`]).
 //! 2. [`WritePath::mutate`] proposes a command only if a quorum has confirmed each of its chunks to this node
 //!    in the current term (P2). A new leader queries its peers, and the client resends any chunks that they
@@ -52,7 +52,7 @@ use quorumfs_node_cluster::replication::space::SpaceMonitor;
 
 /// Maximum time to wait for peers to report their chunks, while fewer than a quorum have responded.
 const HELD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time, on a fast link, for a holder to confirm a chunk that a stand-in replicated. After that, the
+/// Maximum time, on a fast link, for a holder to confirm a chunk that a relay replicated. After that, the
 /// client sends the chunk to the leader.
 const VERIFY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Maximum number of times that a put is admitted, and then finds that other puts have taken the space.
@@ -146,14 +146,14 @@ impl WritePath {
     ///
     /// # Errors
     /// [`PutError`]; the client then sends the chunk to the leader.
-    pub async fn stand_in(&self, chunk: Chunk) -> Result<BTreeSet<NodeId>, PutError> {
+    pub async fn relay(&self, chunk: Chunk) -> Result<BTreeSet<NodeId>, PutError> {
         if !self.space.own().has_space() || !self.space.quorum_has_space() {
             return Err(PutError::NoSpace);
         }
-        self.replicate(chunk, Head::StandIn).await
+        self.replicate(chunk, Head::Relay).await
     }
 
-    /// Admits a chunk of `length` bytes that a client sent to a stand-in, and returns whether a quorum of the
+    /// Admits a chunk of `length` bytes that a client sent to a relay, and returns whether a quorum of the
     /// `claimed` holders confirms it. An empty `claimed` list is only a progress report: the chunk is still
     /// in transit.
     pub async fn verify_put(

@@ -5,7 +5,7 @@
 
 use quorumfs_proto::extras::{Extras, InodeExtras, XATTRS_MAX};
 use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
-use quorumfs_proto::query::{DirectoryPage, Guessed};
+use quorumfs_proto::query::{DirectoryPage, PrefetchReply};
 use quorumfs_proto::{Attributes, FileKind, FsError, Query, Reply};
 
 use crate::{Failure, View};
@@ -31,7 +31,7 @@ impl View {
             (_, Ok(Reply::Prefetched(replies))) => {
                 for reply in replies.iter_mut().flatten() {
                     collector.add(reply.attributes());
-                    if let Guessed::Listing(_, page) = reply {
+                    if let PrefetchReply::Listing(_, page) = reply {
                         collector.add_page(page);
                     }
                 }

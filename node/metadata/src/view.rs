@@ -378,7 +378,7 @@ impl View {
         for (_, inode) in self.collect_keys::<LockSessions>(range, max)? {
             let file = self.locks(inode)?;
             count += usize::from(
-                file.decider == Some(session) || file.held.iter().any(|lock| lock.session == session),
+                file.delegate == Some(session) || file.held.iter().any(|lock| lock.session == session),
             );
         }
         Ok(count)

@@ -127,11 +127,11 @@ async fn store(caller: &Caller, mut request: PutChunkRequest) -> Result<PutChunk
             verified => verified.map(drop),
         }
     } else {
-        let as_stand_in = request.as_stand_in;
+        let as_relay = request.as_relay;
         let chunk =
             Chunk::try_from(request).map_err(|malformed| (malformed.status(), malformed.to_string()))?;
-        if as_stand_in {
-            let stored = parts.write_path.stand_in(chunk).await;
+        if as_relay {
+            let stored = parts.write_path.relay(chunk).await;
             stored.map(|holders| response.holders = holders.into_iter().map(Into::into).collect())
         } else {
             parts.write_path.put_chunk(chunk, place).await

@@ -16,12 +16,7 @@ use tokio::sync::mpsc::{Sender, WeakSender};
 
 /// While this node leads, sends the view immediately and after each change. `digest` identifies the groups
 /// that the client has. Returns when the `notices` stream ends.
-pub(super) async fn publish(
-    node: NodeHandle,
-    allows_stand_ins: bool,
-    digest: u64,
-    notices: WeakSender<Notice>,
-) {
+pub(super) async fn publish(node: NodeHandle, allows_relays: bool, digest: u64, notices: WeakSender<Notice>) {
     let mut client = ClientState {
         digest,
         ..ClientState::default()
@@ -32,7 +27,7 @@ pub(super) async fn publish(
                 return;
             };
             if let Some(parts) = node.parts().filter(|parts| parts.context.consensus.is_leader()) {
-                client.update(parts, allows_stand_ins, &notices);
+                client.update(parts, allows_relays, &notices);
             }
         }
         node.stream_checks.notified().await;
@@ -50,7 +45,7 @@ struct ClientState {
 }
 
 impl ClientState {
-    fn update(&mut self, parts: &Components, allows_stand_ins: bool, notices: &Sender<Notice>) {
+    fn update(&mut self, parts: &Components, allows_relays: bool, notices: &Sender<Notice>) {
         let placement = parts.context.placement.snapshot();
         let table = if placement.is_everywhere() {
             None
@@ -62,11 +57,11 @@ impl ClientState {
         }
         let nodes = placement.newest().into_iter().flat_map(Layout::nodes);
         let holders = nodes.filter(|node| table.is_none() || self.holders.contains(&node.slot));
-        // A stand-in is a holder that receives a chunk from the client in place of the leader. Stand-ins do
+        // A relay is a holder that receives a chunk from the client in place of the leader. Relays do
         // not help if all chunks have the same holders and the leader is one of them: each link carries each
         // byte once, whichever node heads the chain. The exception is a node's own client, whose chunks would
         // travel to the leader and back.
-        let allows_stand_ins = allows_stand_ins && parts.space.is_plentiful();
+        let allows_relays = allows_relays && parts.space.is_plentiful();
         let is_spread = placement.stable().is_some_and(Layout::is_spread);
         let leader_holds_nothing =
             table.is_some() && !self.holders.contains(&parts.context.consensus.id().slot);
@@ -83,8 +78,8 @@ impl ClientState {
             checks_allocations: true,
             serves_prefetches: true,
             uses_groups: table.is_some(),
-            allows_stand_ins: allows_stand_ins && (is_spread || leader_holds_nothing),
-            allows_own_stand_in: allows_stand_ins,
+            allows_relays: allows_relays && (is_spread || leader_holds_nothing),
+            allows_own_relay: allows_relays,
             returns_digests: parts.context.feature_level() >= quorumfs_proto::level::DIGESTS,
         };
         if self.view.as_ref() != Some(&view) && notices.try_send(Notice::Cluster(view.clone())).is_ok() {

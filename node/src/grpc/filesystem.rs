@@ -39,13 +39,13 @@ const CHECK_DELAY: Duration = Duration::from_millis(500);
 pub struct FileSystemService {
     node: NodeHandle,
     streams: ChunkStreams,
-    allows_stand_ins: bool,
+    allows_relays: bool,
 }
 
 impl FileSystemService {
-    /// Creates the service of `node`, which may not have found its cluster yet. Without `allows_stand_ins`,
+    /// Creates the service of `node`, which may not have found its cluster yet. Without `allows_relays`,
     /// clients send all chunks to this node while it leads.
-    pub fn new(node: Arc<Node>, allows_stand_ins: bool) -> FileSystemService {
+    pub fn new(node: Arc<Node>, allows_relays: bool) -> FileSystemService {
         node.tasks()
             .worker("client-streams", &node)
             .every(CHECK_INTERVAL)
@@ -61,7 +61,7 @@ impl FileSystemService {
         FileSystemService {
             streams: ChunkStreams::new(&node),
             node: Arc::new(node),
-            allows_stand_ins,
+            allows_relays,
         }
     }
 }
@@ -82,7 +82,7 @@ impl FileSystem for FileSystemService {
         if wants_notices(&request) {
             quorumfs_runtime::spawn(cluster_view::publish(
                 self.node.clone(),
-                self.allows_stand_ins,
+                self.allows_relays,
                 wire::groups::announced_digest(&request),
                 stream.notices(),
             ));

@@ -64,9 +64,9 @@ pub struct PutBudget {
 impl PutBudget {
     async fn enter_outbox(&self, request: &PutChunkRequest) -> Option<OutboxPlace> {
         let parts = self.node.parts()?;
-        // A stand-in needs no outbox because it shares the load with the other nodes. A single-node cluster
+        // A relay needs no outbox because it shares the load with the other nodes. A single-node cluster
         // forwards nothing.
-        if request.as_stand_in
+        if request.as_relay
             || request.payload.len() < BULK_BYTES_MIN
             || parts.context.consensus.members().len() == 1
         {

@@ -206,7 +206,7 @@ pub struct StatusRow {
     pub count: u64,
 }
 
-/// Replication of the chunks that clients sent to this node (as the leader or a stand-in).
+/// Replication of the chunks that clients sent to this node (as the leader or a relay).
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct ReplicationReport {
     /// Number of nodes that should hold each chunk.

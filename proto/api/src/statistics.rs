@@ -48,11 +48,11 @@ pub struct RequestStatistics {
     pub commands: u64,
     /// Fetches of file data that was not in memory, including those ahead of a reader.
     pub reads: u64,
-    /// Queries that carried guesses.
+    /// Queries that carried batches of prefetch requests.
     pub prefetches: u64,
     /// The listings, files and write leases that were requested ahead of their use.
     pub guesses: u64,
-    /// The guesses that an application then used.
+    /// Those of them that an application then used.
     pub prefetch_hits: u64,
 }
 

@@ -24,7 +24,7 @@ use crate::changes::RecentChanges;
 use crate::shown::ShownInodes;
 use crate::{Map, Time};
 use contention::Contention;
-use guesses::YieldState;
+use prefetch::YieldState;
 use reserves::Reserves;
 use sharing::Sharing;
 use writes::Writes;
@@ -73,7 +73,7 @@ enum Need {
     /// The session uses the entries of the directory.
     Names,
     /// The session only expects to need the inode.
-    Guess,
+    Prefetch,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -357,7 +357,7 @@ impl LeaseTable {
                 Some(known) => {
                     let is_void = known.epoch < valid_from;
                     holder.grants += usize::from(is_void);
-                    let shows_use = !is_void && known.yield_state.shows_use(need == Need::Guess, now);
+                    let shows_use = !is_void && known.yield_state.shows_use(need == Need::Prefetch, now);
                     let yield_state = if shows_use { YieldState::Firm } else { yield_state };
                     *known = Grant { yield_state, ..grant };
                 }
@@ -662,7 +662,7 @@ fn remove_ended<T>(
 }
 
 mod contention;
-mod guesses;
+mod prefetch;
 mod reserves;
 mod sharing;
 mod writes;

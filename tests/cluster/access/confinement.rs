@@ -13,7 +13,7 @@ use quorumfs_proto::command::{Held, Privileges, RenameMode, Target};
 use quorumfs_proto::conflict::Seen;
 use quorumfs_proto::lease::{RecallScope, Tenure};
 use quorumfs_proto::lock::LockMode;
-use quorumfs_proto::query::Guess;
+use quorumfs_proto::query::PrefetchRequest;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{
     Attributes, Chunk, ChunkBody, ChunkId, ChunkRange, ClientRequest, ClientResponse, Command, Extent,
@@ -24,7 +24,7 @@ use quorumfs_tests::environment::{HANG, binary, wait_for};
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::mount_tokens::MountToken;
 use quorumfs_tests::{Cluster, Random, Sandbox, shell};
-use quorumfs_wire::{ChunkPart, ChunkStatus, GetChunkRequest, PutChunkRequest, StandInReport};
+use quorumfs_wire::{ChunkPart, ChunkStatus, GetChunkRequest, PutChunkRequest, RelayReport};
 use serde_json::{Value, json};
 use tonic::Code;
 
@@ -386,24 +386,24 @@ impl Clients {
         ]
         .concat();
         let forbidden = calls::forbidden_reads(self.b);
-        let guesses = |tree: Tree| {
+        let prefetches = |tree: Tree| {
             Query::Prefetch(vec![
-                Guess::Listing {
+                PrefetchRequest::Listing {
                     inode: tree.root,
                     after: 0,
                     bytes_max: 4096,
                 },
-                Guess::Extents(tree.file),
-                Guess::WriteLease {
+                PrefetchRequest::Extents(tree.file),
+                PrefetchRequest::WriteLease {
                     inode: tree.file,
                     directory: tree.root,
                 },
             ])
         };
-        calls::assert_complete(&[&allowed[..], &forbidden[..], &[guesses(self.b)]].concat());
+        calls::assert_complete(&[&allowed[..], &forbidden[..], &[prefetches(self.b)]].concat());
         self.confined.takes_leases = true;
         for tree in [self.b, self.b.in_snapshot(self.snapshot)] {
-            let (reply, response) = self.confined.call(&ClientRequest::Query(guesses(tree)));
+            let (reply, response) = self.confined.call(&ClientRequest::Query(prefetches(tree)));
             assert_eq!(reply, ClientResponse::Reply(Ok(Reply::Prefetched(vec![None; 3]))));
             assert!(
                 response.tickets.is_empty() && response.lease.is_some_and(|lease| lease.writes.is_empty())
@@ -513,13 +513,9 @@ impl Clients {
                 assert!(response.payload.is_empty() && response.parts.is_empty());
             }
         }
-        for (as_stand_in, report) in [
-            (false, None),
-            (true, None),
-            (false, Some(StandInReport::default())),
-        ] {
+        for (as_relay, report) in [(false, None), (true, None), (false, Some(RelayReport::default()))] {
             let put = PutChunkRequest {
-                as_stand_in,
+                as_relay,
                 report,
                 ..(&chunk(self.trusted.id, 2, "forged")).into()
             };

@@ -118,7 +118,7 @@ fn requests(mount: &Mount, work: impl FnOnce()) -> u64 {
 #[test]
 fn listed_files_are_recalled_in_batches() {
     const FILES: u64 = 150;
-    /// Longer than an isolated use of a directory keeps others from guessing write leases in it.
+    /// Longer than an isolated use of a directory keeps others from prefetching write leases in it.
     const USE_EXPIRY: Duration = Duration::from_secs(1);
     let sandbox = Sandbox::alone("costs-listed");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();

@@ -1,4 +1,4 @@
-//! Prefetching saves requests in any order, and what it guesses in vain costs little.
+//! Prefetching saves requests in any order, and what it fetches in vain costs little.
 
 use std::fs::{self, File};
 use std::io::{Seek, SeekFrom};
@@ -112,7 +112,7 @@ fn skipped_files_are_not_fetched() {
 }
 
 #[test]
-fn guessed_leases_block_nobody() {
+fn prefetched_leases_block_nobody() {
     /// Shorter than an eviction, which would also unblock the reader.
     const READ_TIME_MAX: Duration = Duration::from_secs(6);
     let sandbox = Sandbox::light("prefetch-leases");
@@ -120,8 +120,8 @@ fn guessed_leases_block_nobody() {
         &sandbox,
         "for d in build code music photos; do mkdir -p $d team/$d; echo text | tee $d/file team/$d/file; done",
     );
-    // Below the root nothing is guessed. Elsewhere, the guesses go back although the writer is busy for
-    // longer than an idle lease lasts.
+    // Below the root nothing is prefetched. Elsewhere, the prefetched leases go back although the writer is
+    // busy for longer than an idle lease lasts.
     for (parent, rounds) in [(".", 3), ("team", 30)] {
         let laptop = cluster.mount_by_default();
         let reader = cluster.mount_by_default();

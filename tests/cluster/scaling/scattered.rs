@@ -88,7 +88,7 @@ fn scattered_file_needs_few_requests() {
 #[test]
 fn paused_readers_continue_after_compaction_has_deleted_their_chunks() {
     /// Much more than readahead and socket buffers hold.
-    const CELLS: usize = 64;
+    const BLOCK_RANGES: usize = 64;
     let sandbox = Sandbox::light("scattered-paused");
     let cluster = Cluster::builder(&sandbox)
         .nodes(1)
@@ -99,18 +99,18 @@ fn paused_readers_continue_after_compaction_has_deleted_their_chunks() {
     let rest = cluster.http(1);
     let run = |script: &str| shell(&cluster.script_in(writer.directory(), script));
     run("quorumfs snapshot schedule --off; mkdir vm");
-    let mut content = Random::announced().bytes(CELLS * MIB);
+    let mut content = Random::announced().bytes(BLOCK_RANGES * MIB);
     fs::write(writer.path("vm/image"), &content).expect("write");
     // Each of two snapshots is the last to contain a quarter of every chunk.
     run(&format!(
         "for quarter in 0 1; do
             quorumfs snapshot create holds-$quarter
-            for cell in $(seq 0 {}); do fallocate -p -o $((cell * 1024 + quarter * 256))K -l 256K vm/image; done
+            for range in $(seq 0 {}); do fallocate -p -o $((range * 1024 + quarter * 256))K -l 256K vm/image; done
         done
         quorumfs snapshot create kept",
-        CELLS - 1
+        BLOCK_RANGES - 1
     ));
-    content.chunks_mut(MIB).for_each(|cell| cell[..MIB / 2].fill(0));
+    content.chunks_mut(MIB).for_each(|range| range[..MIB / 2].fill(0));
 
     let mut readers: Vec<(Box<dyn Read>, Vec<u8>)> = Vec::new();
     for path in ["vm/image", ".snapshots/kept/vm/image"] {
@@ -132,7 +132,7 @@ fn paused_readers_continue_after_compaction_has_deleted_their_chunks() {
                 .expect("read");
         }
         run(&format!("quorumfs snapshot delete holds-{quarter}"));
-        let left = ((3 - quarter) * CELLS * MIB / 4 + MIB) as u64;
+        let left = ((3 - quarter) * BLOCK_RANGES * MIB / 4 + MIB) as u64;
         wait_for("the old chunks are deleted", HANG, || {
             cluster
                 .recovery_status(1)
@@ -167,7 +167,7 @@ fn a_lost_chunk_does_not_keep_its_neighbours_from_being_compacted() {
         &mut Random::announced(),
     );
     damage(&cluster, 1, &files[0], 0);
-    run("for cell in 0 1 2 3; do fallocate -p -o $((cell * 1024 + 32))K -l 992K vm/file-0; done");
+    run("for range in 0 1 2 3; do fallocate -p -o $((range * 1024 + 32))K -l 992K vm/file-0; done");
     wait_for("the intact chunks are compacted", HANG, || {
         cluster
             .recovery_status(1)

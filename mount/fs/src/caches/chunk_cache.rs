@@ -3,7 +3,7 @@
 //! For a sequential reader a chunk is fetched and cached as one entry (from its start to the last byte that
 //! the file uses); for a random reader as one entry per fetch. Each entry is an allocation of its own, so its
 //! weight is the memory it takes. Concurrent readers of the same bytes share one fetch. Scattered data is
-//! cached by its position in the file instead, one entry per cell.
+//! cached by its position in the file instead, one entry per block range.
 //!
 //! Chunks are immutable, so entries are never stale. This module must not know files or the network: its
 //! caller passes the fetch.
@@ -22,7 +22,7 @@ use quorumfs_client::ChunkPart;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{ChunkId, Extent, FsError, InodeNumber};
 
-use super::cell::{CELL_BYTES, Gathered, parts_of};
+use super::block_range::{BLOCK_RANGE_BYTES, Gathered, parts_of};
 use crate::readahead::{FETCH_BYTES, HEAD_BYTES, Pattern};
 
 /// The entry size for which the cache's tables are dimensioned. They grow if the entries are smaller.
@@ -60,14 +60,14 @@ enum Span {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Key {
     Chunk(ChunkId, Span),
-    /// The cell of a file with this number.
-    Cell(InodeNumber, u64),
+    /// The block range with this number in a file.
+    BlockRange(InodeNumber, u64),
 }
 
 #[derive(Clone, Debug)]
 enum Entry {
     Chunk(Bytes),
-    Cell(Arc<Gathered>),
+    BlockRange(Arc<Gathered>),
 }
 
 impl Entry {
@@ -81,7 +81,7 @@ impl Entry {
 
     fn extents(&self, wanted: &[Extent]) -> Option<Bytes> {
         match self {
-            Entry::Cell(cell) => cell.slice(wanted),
+            Entry::BlockRange(gathered) => gathered.slice(wanted),
             Entry::Chunk(_) => None,
         }
     }
@@ -94,7 +94,7 @@ impl Weighter<Key, Entry> for ByteWeighter {
     fn weight(&self, _: &Key, entry: &Entry) -> u64 {
         let bytes = match entry {
             Entry::Chunk(bytes) => bytes.len(),
-            Entry::Cell(cell) => cell.memory_bytes(),
+            Entry::BlockRange(gathered) => gathered.memory_bytes(),
         };
         bytes as u64 + ENTRY_OVERHEAD_BYTES
     }
@@ -169,19 +169,20 @@ impl ChunkCache {
         extents.iter().all(is_in_chunk)
             || self
                 .entries
-                .peek(&Key::Cell(inode, 0))
-                .is_some_and(|cell| cell.extents(extents).is_some())
+                .peek(&Key::BlockRange(inode, 0))
+                .is_some_and(|gathered| gathered.extents(extents).is_some())
     }
 
-    /// Stores the data of `extents`, which lie in the first cell of the file `inode`, from their `parts`.
+    /// Stores the data of `extents`, which lie in the first block range of the file `inode`, from their
+    /// `parts`.
     pub(crate) fn keep_head(&self, inode: InodeNumber, extents: Vec<Extent>, parts: Vec<(ChunkPart, Bytes)>) {
         self.fetches.fetch_add(1, Ordering::Relaxed);
         self.lookups.fetch_add(1, Ordering::Relaxed);
         match &parts[..] {
             [(ChunkPart { chunk, offset: 0, .. }, bytes)] => self.keep(*chunk, bytes),
             _ => self.entries.insert(
-                Key::Cell(inode, 0),
-                Entry::Cell(Arc::new(Gathered::new(extents, |_| None, parts))),
+                Key::BlockRange(inode, 0),
+                Entry::BlockRange(Arc::new(Gathered::new(extents, |_| None, parts))),
             ),
         }
     }
@@ -302,16 +303,16 @@ impl ChunkCache {
         Ok(bytes.slice(in_entry))
     }
 
-    /// Returns the bytes from the first to the last of `wanted`, which lie in one cell, if they have been
-    /// gathered.
-    pub(crate) fn cached_cell(&self, inode: InodeNumber, wanted: &[Extent]) -> Option<Bytes> {
-        let key = Key::Cell(inode, wanted.first()?.file_offset / CELL_BYTES);
+    /// Returns the bytes from the first to the last of `wanted`, which lie in one block range, if they have
+    /// been gathered.
+    pub(crate) fn cached_block_range(&self, inode: InodeNumber, wanted: &[Extent]) -> Option<Bytes> {
+        let key = Key::BlockRange(inode, wanted.first()?.file_offset / BLOCK_RANGE_BYTES);
         let bytes = self.entries.get(&key)?.extents(wanted)?;
         self.lookups.fetch_add(1, Ordering::Relaxed);
         Some(bytes)
     }
 
-    /// Returns the data of `extents`, which lie in one cell, from the cache or from `fetch`.
+    /// Returns the data of `extents`, which lie in one block range, from the cache or from `fetch`.
     pub(crate) async fn gather<Fetching>(
         &self,
         inode: InodeNumber,
@@ -322,16 +323,18 @@ impl ChunkCache {
     where
         Fetching: Future<Output = Result<Vec<Bytes>, FsError>>,
     {
-        let key = Key::Cell(
+        let key = Key::BlockRange(
             inode,
-            extents.first().map_or(0, |first| first.file_offset / CELL_BYTES),
+            extents
+                .first()
+                .map_or(0, |first| first.file_offset / BLOCK_RANGE_BYTES),
         );
         self.lookups.fetch_add(1, Ordering::Relaxed);
         let mut outdated = None;
         let vacancy = loop {
             match self.entries.get_value_or_guard_async(&key).await {
-                Ok(Entry::Cell(cell)) if cell.slice(&extents).is_some() => return Ok(cell),
-                // The cell has been written to or compacted since.
+                Ok(Entry::BlockRange(gathered)) if gathered.slice(&extents).is_some() => return Ok(gathered),
+                // The block range has been written to or compacted since.
                 Ok(entry) => {
                     outdated = Some(entry);
                     self.entries
@@ -353,10 +356,10 @@ impl ChunkCache {
         self.fetches.fetch_add(1, Ordering::Relaxed);
         let fetched = fetch(missing.clone()).await?;
         parts.extend(missing.into_iter().zip(fetched));
-        let cell = Arc::new(Gathered::new(extents, kept, parts));
+        let gathered = Arc::new(Gathered::new(extents, kept, parts));
         // This fails only if the key has been removed meanwhile.
-        let _ = vacancy.insert(Entry::Cell(Arc::clone(&cell)));
-        Ok(cell)
+        let _ = vacancy.insert(Entry::BlockRange(Arc::clone(&gathered)));
+        Ok(gathered)
     }
 
     pub fn bytes(&self) -> u64 {
@@ -452,7 +455,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_new_extents_of_a_cell_are_fetched() {
+    async fn only_the_new_extents_of_a_block_range_are_fetched() {
         let cache = ChunkCache::new(64 << 20);
         let mut extents = Vec::new();
         for number in 0..3_u32 {
@@ -466,11 +469,11 @@ mod tests {
                 assert_eq!(parts.len(), 1);
                 Ok(vec![content(parts[0].offset, parts[0].length)])
             };
-            let cell = cache
+            let gathered = cache
                 .gather(InodeNumber(2), extents.clone(), |_| true, fetch)
                 .await
                 .unwrap();
-            assert_eq!(cell.slice(&extents), Some(content(0, (number + 1) * 100)));
+            assert_eq!(gathered.slice(&extents), Some(content(0, (number + 1) * 100)));
         }
     }
 

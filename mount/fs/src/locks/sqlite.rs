@@ -140,7 +140,7 @@ impl<C: Cluster> FileLocks<C> {
         let index = self.metadata.ask(Query::lookup(parent, name)).await?.inode;
         let locks = self.metadata.ask(Query::locks(index)).await?;
         let user = locks.held.iter().find(|lock| lock.range.overlaps(&IN_USE));
-        let host = locks.decider.or(user.map(|lock| lock.session));
+        let host = locks.delegate.or(user.map(|lock| lock.session));
         let Some(host) = host.filter(|host| *host != self.mount.cluster.session()) else {
             return Ok(false);
         };

@@ -1,10 +1,10 @@
-//! Selects the guesses of one round: whatever is missing from the caches within the windows of the walks.
-//! This module does no I/O.
+//! Selects the prefetch requests of one round: whatever is missing from the caches within the windows of the
+//! walks. This module does no I/O.
 //!
 //! A window covers the rest of the application's directory with its subdirectories, and then the rest of the
 //! directories above.
 
-use quorumfs_proto::query::{GUESSES_MAX, Guess};
+use quorumfs_proto::query::{PREFETCH_REQUESTS_MAX, PrefetchRequest};
 use quorumfs_proto::{Extent, FileKind, InodeNumber};
 
 use super::walk::{DEPTH_MAX, INODE_COST, Kind, LEASE_COST, Walk};
@@ -26,7 +26,7 @@ const USUAL_FILE_BYTES: u64 = 16 << 10;
 /// One query, and the reads that follow it.
 #[derive(Debug, Default)]
 pub(super) struct Round {
-    pub(super) guesses: Vec<Guess>,
+    pub(super) requests: Vec<PrefetchRequest>,
     /// The files whose data is fetched, each up to this offset.
     pub(super) heads: Vec<(InodeNumber, u64)>,
     /// Everything that the round provides.
@@ -41,7 +41,7 @@ impl Round {
     pub(super) fn add_listing(&mut self, inode: InodeNumber, after: u64, bytes: u64, bytes_max: u64) {
         if !self.provided.contains(&(Kind::Listings, inode)) {
             self.provided.push((Kind::Listings, inode));
-            self.guesses.push(Guess::Listing {
+            self.requests.push(PrefetchRequest::Listing {
                 inode,
                 after,
                 bytes_max: bytes_max as u32,
@@ -59,8 +59,8 @@ pub(super) fn head_of(extents: &[Extent], end: u64) -> Vec<Extent> {
         .collect()
 }
 
-/// Adds the guesses of one walk to a round. Its methods return `None` once the window, the credit or the
-/// round is used up.
+/// Adds the prefetch requests of one walk to a round. Its methods return `None` once the window, the credit
+/// or the round is used up.
 pub(super) struct Selection<'a, C: Cluster> {
     pub(super) mount: &'a Mount<C>,
     pub(super) leased: &'a Leased<C>,
@@ -167,7 +167,7 @@ impl<'a, C: Cluster> Selection<'a, C> {
         self.walk
             .expected
             .entry(directory)
-            .and_modify(|expected| expected.is_guessed = true);
+            .and_modify(|expected| expected.is_prefetched = true);
         let is_leaf = self
             .leased
             .view
@@ -186,7 +186,9 @@ impl<'a, C: Cluster> Selection<'a, C> {
         let is_missing =
             !self.leased.queue.is_private(inode) && self.mount.cluster.write_lease(inode).is_none();
         if self.expect(inode, LEASE_COST, is_missing, 0)? {
-            self.round.guesses.push(Guess::WriteLease { inode, directory });
+            self.round
+                .requests
+                .push(PrefetchRequest::WriteLease { inode, directory });
         }
         Some(())
     }
@@ -221,8 +223,8 @@ impl<'a, C: Cluster> Selection<'a, C> {
                 .is_none_or(|extents| !self.mount.chunks.has_head(inode, &head_of(extents, end)));
         if self.expect(inode, cost, is_missing, end)? {
             self.round
-                .guesses
-                .extend(extents.is_none().then_some(Guess::Extents(inode)));
+                .requests
+                .extend(extents.is_none().then_some(PrefetchRequest::Extents(inode)));
             self.round.heads.extend((end > 0).then_some((inode, end)));
         }
         Some(())
@@ -240,7 +242,7 @@ impl<'a, C: Cluster> Selection<'a, C> {
         }
         let expected = self.walk.expected.entry(inode).or_default();
         expected.cost = expected.cost.max(cost);
-        expected.is_guessed |= is_needed;
+        expected.is_prefetched |= is_needed;
         Some(is_needed)
     }
 
@@ -250,8 +252,8 @@ impl<'a, C: Cluster> Selection<'a, C> {
     }
 
     fn require_room(&mut self, bytes: u64) -> Option<()> {
-        let has_room =
-            self.round.bytes + bytes <= self.round.bytes_max && self.round.provided.len() < GUESSES_MAX;
+        let has_room = self.round.bytes + bytes <= self.round.bytes_max
+            && self.round.provided.len() < PREFETCH_REQUESTS_MAX;
         self.walk.is_due |= !has_room;
         has_room.then_some(())
     }

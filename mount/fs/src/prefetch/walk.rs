@@ -1,4 +1,5 @@
-//! Follows an application through a tree, and decides how much to guess around it. This module does no I/O.
+//! Follows an application through a tree, and decides how much to prefetch around it. This module does no
+//! I/O.
 //!
 //! The candidates are the entries that the application has not used, nearest first. Once it has used enough
 //! files of a directory, in any order, that directory is *dense*, and so is one with enough dense
@@ -6,11 +7,11 @@
 //! ahead. An order thus matters only where the candidates exceed the window.
 //!
 //! Invariants:
-//! - Guesses stay below the highest directory in which two different entries were used.
+//! - Prefetching stays below the highest directory in which two different entries were used.
 //! - The *window* limits the cost of the candidates. A hit widens it by twice its cost, and a miss outside
 //!   open directories halves it. Consecutive misses open a closed window ever more rarely, so random accesses
 //!   fetch little that they do not need.
-//! - Data and leases are paid from a *credit* that grows with the window. Only a hit refunds a guess, so
+//! - Data and leases are paid from a *credit* that grows with the window. Only a hit refunds a prefetch, so
 //!   skipped ones use it up.
 
 use std::cmp::Ordering;
@@ -40,7 +41,7 @@ const SUBDIRECTORY_USES: u64 = 2;
 /// The calls for one file are one use, unless this many other files were used between them, as by other
 /// threads.
 const RECENT_FILES_MAX: usize = 16;
-/// A file's data is guessed only if it costs at most this many times as much as a file that was read.
+/// A file's data is prefetched only if it costs at most this many times as much as a file that was read.
 const SIZE_RATIO_MAX: u64 = 4;
 /// The share of a window that each inode takes in addition to its bytes.
 pub(super) const INODE_COST: u64 = 4 << 10;
@@ -48,7 +49,7 @@ pub(super) const INODE_COST: u64 = 4 << 10;
 pub(super) const LEASE_COST: u64 = 8 << 10;
 /// Maximum number of directories above and below an application that a walk considers.
 pub(super) const DEPTH_MAX: usize = 32;
-/// Maximum number of visited directories, of used files and of guesses that a walk remembers.
+/// Maximum number of visited directories, of used files and of prefetched items that a walk remembers.
 pub(super) const RECORDS_MAX: usize = 16 << 10;
 /// The sorted listings of a walk are dropped beyond this many entries, about 3 MiB.
 const SORTED_ENTRIES_MAX: usize = 64 << 10;
@@ -125,7 +126,7 @@ struct Visit {
 pub(super) struct Expected {
     pub(super) cost: u64,
     /// Whether something was requested for it; otherwise it was already cached.
-    pub(super) is_guessed: bool,
+    pub(super) is_prefetched: bool,
 }
 
 /// The uses of one [`Kind`] since the last pause.
@@ -133,10 +134,10 @@ pub(super) struct Expected {
 pub(super) struct Walk {
     pub(super) window: u64,
     pub(super) credit: u64,
-    /// The most data that is guessed of one file. It is zero until the application reads, because some only
-    /// open files.
+    /// The most data that is prefetched of one file. It is zero until the application reads, because some
+    /// only open files.
     pub(super) head_bytes_max: u64,
-    /// The directory of the latest use, and those above it in which guesses are made.
+    /// The directory of the latest use, and those above it in which the walk prefetches.
     pub(super) path: Vec<InodeNumber>,
     /// Whether the window may contain something that has not been requested.
     pub(super) is_due: bool,
@@ -170,7 +171,7 @@ impl Walk {
     /// Records that the application reads a file of this size.
     pub(super) fn note_size(&mut self, size: u64) {
         let head_bytes = size.min(SMALL_FILE_BYTES_MAX);
-        // Files like this one have been guessed without their data.
+        // Files like this one have been prefetched without their data.
         self.is_due |= head_bytes > self.head_bytes_max && self.window > 0;
         let similar = SIZE_RATIO_MAX * (INODE_COST + head_bytes);
         self.head_bytes_max = self.head_bytes_max.max(similar.min(SMALL_FILE_BYTES_MAX));
@@ -178,7 +179,7 @@ impl Walk {
 
     /// Whether one of the next rounds will probably bring the file `inode`, wherever it lies in its
     /// directory.
-    pub(super) fn is_about_to_guess(&self, inode: InodeNumber, places: &Places) -> bool {
+    pub(super) fn is_about_to_prefetch(&self, inode: InodeNumber, places: &Places) -> bool {
         let above = std::iter::successors(Some(inode), |at| Some(places.peek(at)?.0));
         self.is_due
             && !self.expected.contains_key(&inode)
@@ -190,7 +191,7 @@ impl Walk {
         self.visits.get(&directory).is_some_and(|visit| visit.is_open)
     }
 
-    /// Records a hit or a miss. Returns whether a guess has saved a request.
+    /// Records a hit or a miss. Returns whether a prefetch has saved a request.
     pub(super) fn note_use(
         &mut self,
         kind: Kind,
@@ -238,7 +239,7 @@ impl Walk {
                 };
                 (self.window, self.credit) = (kept.max(granted), self.credit.max(granted));
                 if expected.is_some() && is_attempt {
-                    // The guess was refused or has expired, and so may the others.
+                    // The prefetch was refused or has expired, and so may the others.
                     self.expected.clear();
                     self.listed.clear();
                 }
@@ -249,7 +250,7 @@ impl Walk {
         if self.is_due {
             self.consumed = 0;
         }
-        is_available && expected.is_some_and(|expected| expected.is_guessed)
+        is_available && expected.is_some_and(|expected| expected.is_prefetched)
     }
 
     /// Adds the use of a file to the density of the directories above it.
@@ -277,7 +278,7 @@ impl Walk {
         }
     }
 
-    /// Opens the dense directories above a miss. Returns the cost of the guesses that this permits, which
+    /// Opens the dense directories above a miss. Returns the cost of the prefetches that this permits, which
     /// each directory does once.
     fn open_dense(&mut self) -> u64 {
         let mut granted = 0;

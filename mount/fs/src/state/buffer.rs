@@ -4,8 +4,8 @@
 //! chunks as possible; a full chunk of a sequential writer is sealed immediately.
 //!
 //! The buffer has two stages. *Active* segments are mutable; they are disjoint, and none crosses a multiple
-//! of [`CELL_BYTES`] (the border of a *cell*), so that a fully written cell becomes one chunk. A [`Pack`] is
-//! *sealed*: the immutable data of one future chunk, with the file ranges of its bytes.
+//! of [`BLOCK_RANGE_BYTES`] (the border of a *block range*), so that a fully written block range becomes one
+//! chunk. A [`Pack`] is *sealed*: the immutable data of one future chunk, with the file ranges of its bytes.
 //!
 //! Invariants: packs are committed in the order in which they were sealed; a later pack overrides an earlier
 //! one, active segments override all packs. An empty pack is a *truncation* to zero, which hides the
@@ -25,7 +25,7 @@ use quorumfs_proto::limits::{
 use quorumfs_proto::{ChunkId, Extent, InodeNumber};
 use serde::{Deserialize, Serialize};
 
-use crate::caches::cell::CELL_BYTES;
+use crate::caches::block_range::BLOCK_RANGE_BYTES;
 
 /// Maximum number of ranges in one pack: four such packs fill a command.
 pub const PACK_RANGES_MAX: usize = COMMAND_EXTENTS_MAX / 4;
@@ -68,7 +68,7 @@ impl PackRange {
 pub struct Pack {
     /// Increases by 1 with each pack of the buffer.
     pub sequence: u64,
-    /// From 1 to [`CELL_BYTES`] bytes; empty for a truncation.
+    /// From 1 to [`BLOCK_RANGE_BYTES`] bytes; empty for a truncation.
     pub payload: Bytes,
     /// Disjoint and sorted by file offset; together they cover the payload without gaps.
     pub ranges: Vec<PackRange>,
@@ -123,7 +123,7 @@ impl Pack {
 pub fn packs_of(offset: u64, data: Bytes) -> Vec<Arc<Pack>> {
     let mut buffer = WriteBuffer::default();
     let mut at = offset;
-    for piece in data.chunks(CELL_BYTES as usize) {
+    for piece in data.chunks(BLOCK_RANGE_BYTES as usize) {
         buffer.seal(data.slice_ref(piece), vec![whole_range(at, piece.len() as u64)]);
         at += piece.len() as u64;
     }
@@ -173,8 +173,8 @@ pub enum Scope {
 pub struct WriteBuffer {
     active: BTreeMap<u64, BytesMut>,
     active_bytes: u64,
-    /// Active bytes of each cell that has any.
-    cells: BTreeMap<u64, u64>,
+    /// Active bytes of each block range that has any.
+    block_ranges: BTreeMap<u64, u64>,
     sealed: VecDeque<Arc<Pack>>,
     sealed_footprint_bytes: u64,
     last_sequence: u64,
@@ -270,18 +270,18 @@ impl WriteBuffer {
         }
     }
 
-    /// Writes `data` over all earlier bytes; returns the packs of the cells that became full.
+    /// Writes `data` over all earlier bytes; returns the packs of the block ranges that became full.
     pub fn write(&mut self, offset: u64, mut data: Bytes) -> Vec<Arc<Pack>> {
         let mut full = Vec::new();
         let mut at = offset;
         let written_bytes = data.len() as u64;
         while !data.is_empty() {
-            let cell = at - at % CELL_BYTES;
-            let length = (cell + CELL_BYTES - at).min(data.len() as u64);
+            let range_start = at - at % BLOCK_RANGE_BYTES;
+            let length = (range_start + BLOCK_RANGE_BYTES - at).min(data.len() as u64);
             let part = data.split_to(length as usize);
-            if length == CELL_BYTES {
-                self.take_cell(cell);
-                full.push(self.seal(part, vec![whole_range(cell, CELL_BYTES)]));
+            if length == BLOCK_RANGE_BYTES {
+                self.take_block_range(range_start);
+                full.push(self.seal(part, vec![whole_range(range_start, BLOCK_RANGE_BYTES)]));
             } else {
                 // Copy a partial slice, which would otherwise keep the whole allocation alive.
                 let part = if length == written_bytes {
@@ -289,10 +289,10 @@ impl WriteBuffer {
                 } else {
                     Bytes::copy_from_slice(&part)
                 };
-                self.write_in_cell(at, part);
-                if self.cells.get(&cell) == Some(&CELL_BYTES) {
-                    let payload = self.take_cell(cell);
-                    full.push(self.seal(payload, vec![whole_range(cell, CELL_BYTES)]));
+                self.write_in_block_range(at, part);
+                if self.block_ranges.get(&range_start) == Some(&BLOCK_RANGE_BYTES) {
+                    let payload = self.take_block_range(range_start);
+                    full.push(self.seal(payload, vec![whole_range(range_start, BLOCK_RANGE_BYTES)]));
                 }
             }
             at += length;
@@ -300,16 +300,16 @@ impl WriteBuffer {
         full
     }
 
-    /// Overwrites existing bytes and adds missing ones; `data` must lie within one cell.
-    fn write_in_cell(&mut self, offset: u64, data: Bytes) {
+    /// Overwrites existing bytes and adds missing ones; `data` must lie within one block range.
+    fn write_in_block_range(&mut self, offset: u64, data: Bytes) {
         let end = offset + data.len() as u64;
-        let cell = offset - offset % CELL_BYTES;
+        let range_start = offset - offset % BLOCK_RANGE_BYTES;
         let mut gaps = Vec::new();
         let mut at = offset;
-        // A segment of the same cell that begins before `offset` may extend into the range.
+        // A segment of the same block range that begins before `offset` may extend into the range.
         let first = self
             .active
-            .range(cell..=offset)
+            .range(range_start..=offset)
             .next_back()
             .map_or(offset, |(start, _)| *start);
         for (start, bytes) in self.active.range_mut(first..end) {
@@ -330,20 +330,20 @@ impl WriteBuffer {
             gaps.push(at..end);
         }
         if gaps.first() == Some(&(offset..end)) {
-            return self.add(cell, offset, data);
+            return self.add(range_start, offset, data);
         }
         for gap in gaps {
             let part = (gap.start - offset) as usize..(gap.end - offset) as usize;
-            self.add(cell, gap.start, data.slice(part));
+            self.add(range_start, gap.start, data.slice(part));
         }
     }
 
     /// Fills a gap, by extending the segment that ends at `offset` or by adding a segment. A new segment
     /// reuses `data` if it is not shared.
-    fn add(&mut self, cell: u64, offset: u64, data: Bytes) {
+    fn add(&mut self, range_start: u64, offset: u64, data: Bytes) {
         self.active_bytes += data.len() as u64;
-        *self.cells.entry(cell).or_default() += data.len() as u64;
-        if let Some((start, bytes)) = self.active.range_mut(cell..offset).next_back()
+        *self.block_ranges.entry(range_start).or_default() += data.len() as u64;
+        if let Some((start, bytes)) = self.active.range_mut(range_start..offset).next_back()
             && start + bytes.len() as u64 == offset
         {
             bytes.extend_from_slice(&data);
@@ -352,15 +352,15 @@ impl WriteBuffer {
         }
     }
 
-    /// Removes the active segments of a cell; returns their bytes joined.
-    fn take_cell(&mut self, cell: u64) -> Bytes {
-        let Some(bytes) = self.cells.remove(&cell) else {
+    /// Removes the active segments of a block range; returns their bytes joined.
+    fn take_block_range(&mut self, range_start: u64) -> Bytes {
+        let Some(bytes) = self.block_ranges.remove(&range_start) else {
             return Bytes::new();
         };
         self.active_bytes -= bytes;
         let mut segments = self
             .active
-            .extract_if(cell..cell + CELL_BYTES, |_, _| true)
+            .extract_if(range_start..range_start + BLOCK_RANGE_BYTES, |_, _| true)
             .map(|(_, bytes)| bytes);
         let mut joined = segments.next().unwrap_or_default();
         joined.reserve(bytes as usize - joined.len());
@@ -372,7 +372,7 @@ impl WriteBuffer {
 
     /// Seals all active segments into as few packs as possible; returns the packs.
     pub fn seal_all(&mut self) -> Vec<Arc<Pack>> {
-        self.seal_in_packs_of(CELL_BYTES as usize)
+        self.seal_in_packs_of(BLOCK_RANGE_BYTES as usize)
     }
 
     /// Seals all active segments into inline packs, if one command can carry them together with the sealed
@@ -385,7 +385,7 @@ impl WriteBuffer {
 
     fn seal_in_packs_of(&mut self, pack_bytes_max: usize) -> Vec<Arc<Pack>> {
         let mut active = std::mem::take(&mut self.active);
-        self.cells.clear();
+        self.block_ranges.clear();
         let mut left_bytes = std::mem::take(&mut self.active_bytes) as usize;
         if active.len() == 1
             && left_bytes <= pack_bytes_max

@@ -17,10 +17,10 @@ async fn large_copy_does_not_starve_others() {
     let closed_gate = cluster.put_gate.write().await;
     let writer = tokio::spawn({
         let fs = Arc::clone(&fs);
-        let cell = vec![1; MIB as usize];
+        let data = vec![1; MIB as usize];
         async move {
             for at in 0..70 {
-                write(&fs, copy, at * MIB, &cell).await;
+                write(&fs, copy, at * MIB, &data).await;
             }
         }
     });

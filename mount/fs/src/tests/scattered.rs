@@ -52,12 +52,12 @@ async fn whole_chunks_are_fetched_only_if_they_fit_the_cache() {
     assert_eq!(
         cluster.gets.load(Relaxed),
         (CHUNKS * CHUNKS) as u64,
-        "one range per chunk and cell"
+        "one part per chunk and block range"
     );
 }
 
 #[tokio::test]
-async fn a_gathered_cell_hides_no_later_write_or_hole() {
+async fn a_gathered_block_range_hides_no_later_write_or_hole() {
     let cluster = MemoryCluster::new();
     let fs = mount_with(
         &cluster,

@@ -65,7 +65,7 @@ const REPLY_AGE_MAX: Duration = Duration::from_secs(5);
 const FOLLOWER_REPORT_AGE_MAX: Duration = Duration::from_secs(30);
 /// Time after which unchanged reports are evaluated again, because they expire and the layout changes.
 const EVALUATION_AGE_MAX: Duration = Duration::from_millis(100);
-/// The bytes that one client can send to stand-ins before the leader hears of them: its window of puts.
+/// The bytes that one client can send to relays before the leader hears of them: its window of puts.
 const UNADMITTED_BYTES_MAX: u64 = 32 << 20;
 
 /// Tracks the free space of this node and the cluster.

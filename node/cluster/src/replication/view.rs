@@ -23,7 +23,7 @@ const AVOID_TIME: Duration = Duration::from_secs(5);
 pub enum Trouble {
     /// It failed or lagged. Other members take its replicas, and fetches try it last.
     Failed,
-    /// It did not relay a chunk, and is left out of chains.
+    /// It did not forward a chunk, and is left out of chains.
     BrokeChain,
     /// It is full or behind. It goes last in chains, where it uses none of this node's bandwidth.
     Overloaded,

@@ -1,6 +1,7 @@
-//! Answers a batch of guesses ([`Query::Prefetch`]), and records all its write leases with one log entry.
+//! Answers a batch of prefetch requests ([`Query::Prefetch`]), and records all its write leases with one log
+//! entry.
 //!
-//! Invariants: each guess passes the checks of the ordinary query that it stands for. None recalls a write
+//! Invariants: each request passes the checks of the ordinary query that it stands for. None recalls a write
 //! lease, waits for deferred changes, or counts as the use of a directory.
 
 use quorumfs_leases::shown::ShownInodes;
@@ -8,56 +9,56 @@ use quorumfs_leases::wanted::{Holding, WantedWrites};
 use quorumfs_metadata::{ApplyResult, LeaseRecordChange, LogBody, TokenId, View};
 use quorumfs_proto::lease::{ChangedInode, ContentChange, OtherNames};
 use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, FILE_BYTES_MAX};
-use quorumfs_proto::query::{EntryDetail, GUESSES_MAX, Guess, Guessed, TypedQuery};
+use quorumfs_proto::query::{EntryDetail, PREFETCH_REQUESTS_MAX, PrefetchReply, PrefetchRequest, TypedQuery};
 use quorumfs_proto::{ClientResponse, FileKind, FsError, InodeNumber, Query, Refusal, Reply, SessionId};
 use quorumfs_wire::CallRequest;
 
 use super::{Granted, LeaderCalls};
 use crate::leases::{LeaseCall, WriteOffer};
 
-/// Maximum number of extents for one guess. A file with more is large or fragmented, so its own query matters
-/// little.
+/// Maximum number of extents for one request. A file with more is large or fragmented, so its own query
+/// matters little.
 const EXTENTS_MAX: u32 = 16;
-/// Readers do not yield larger files, because a wrong guess would cost them the cached data.
+/// Readers do not yield larger files, because a needless prefetch would cost them the cached data.
 const YIELDED_BYTES_MAX: u64 = 1 << 20;
 
 impl LeaderCalls {
     pub(super) async fn prefetch(
         &self,
         session: SessionId,
-        guesses: &[Guess],
+        prefetches: &[PrefetchRequest],
         token: Option<TokenId>,
         call: Option<LeaseCall>,
         request: &CallRequest,
     ) -> Result<Granted, Refusal> {
         let mut call = match call {
-            Some(call) if guesses.len() <= GUESSES_MAX => call,
+            Some(call) if prefetches.len() <= PREFETCH_REQUESTS_MAX => call,
             _ => return Ok((ClientResponse::Reply(Err(FsError::InvalidArgument)), None)),
         };
         if !call.skip_confirmation(request) {
             self.read_path.barrier().await?;
         }
         let view = self.context.view();
-        let batch = guesses.to_vec();
+        let batch = prefetches.to_vec();
         let as_of = view.index();
         let reading = self.read_path.query_reads.run(move || {
             let mut bytes_left = DIRECTORY_REPLY_BYTES_MAX;
             Vec::from_iter(
                 batch
                     .into_iter()
-                    .map(|guess| answer(&view, token, guess, &mut bytes_left)),
+                    .map(|prefetch| answer(&view, token, prefetch, &mut bytes_left)),
             )
         });
         let mut replies = reading.await.map_err(Refusal::unavailable)?;
         let mut wanted = Vec::new();
-        for (guess, reply) in guesses.iter().zip(&replies) {
-            let Some(found) = reply.as_ref().map(Guessed::attributes) else {
+        for (prefetch, reply) in prefetches.iter().zip(&replies) {
+            let Some(found) = reply.as_ref().map(PrefetchReply::attributes) else {
                 continue;
             };
             if found.inode.is_past() {
-                // A backup whose guesses all hit sends no other query.
+                // A backup whose prefetches all hit sends no other query.
                 self.snapshots.note_read_of(found.inode);
-            } else if let Guess::WriteLease { inode, directory } = *guess
+            } else if let PrefetchRequest::WriteLease { inode, directory } = *prefetch
                 && found.links > 0
                 && self.leases.may_write_ahead(session, inode, directory)
             {
@@ -79,7 +80,7 @@ impl LeaderCalls {
         // the later record. It also keeps the read leases that are granted from now on from yielding.
         let _needed = self.leases.need(session, &ShownInodes::These(numbers(&wanted)));
         let offer = self.offer_ahead(session, &wanted, request).await;
-        let grant = self.leases.grant_guesses(&call, &mut replies, as_of, offer);
+        let grant = self.leases.grant_prefetches(&call, &mut replies, as_of, offer);
         Ok((ClientResponse::Reply(Ok(Reply::Prefetched(replies))), Some(grant)))
     }
 
@@ -125,11 +126,16 @@ fn numbers(inodes: &[ChangedInode]) -> Vec<InodeNumber> {
     inodes.iter().map(|wanted| wanted.inode).collect()
 }
 
-/// Answers one guess. The listings of a batch share `bytes_left`.
-fn answer(view: &View, token: Option<TokenId>, guess: Guess, bytes_left: &mut u32) -> Option<Guessed> {
-    match guess {
-        Guess::Listing { .. } if *bytes_left == 0 => None,
-        Guess::Listing {
+/// Answers one prefetch request. The listings of a batch share `bytes_left`.
+fn answer(
+    view: &View,
+    token: Option<TokenId>,
+    prefetch: PrefetchRequest,
+    bytes_left: &mut u32,
+) -> Option<PrefetchReply> {
+    match prefetch {
+        PrefetchRequest::Listing { .. } if *bytes_left == 0 => None,
+        PrefetchRequest::Listing {
             inode,
             after,
             bytes_max,
@@ -143,17 +149,18 @@ fn answer(view: &View, token: Option<TokenId>, guess: Guess, bytes_left: &mut u3
                 .map(|entry| entry.reply_bytes(EntryDetail::Attributes))
                 .sum();
             *bytes_left = bytes_left.saturating_sub(bytes as u32);
-            Some(Guessed::Listing(
+            Some(PrefetchReply::Listing(
                 ask(view, token, Query::attributes(inode))?,
                 page,
             ))
         }
-        Guess::Extents(inode) => {
-            ask(view, token, Query::extents(inode, 0, FILE_BYTES_MAX, EXTENTS_MAX)).map(Guessed::Extents)
+        PrefetchRequest::Extents(inode) => {
+            ask(view, token, Query::extents(inode, 0, FILE_BYTES_MAX, EXTENTS_MAX))
+                .map(PrefetchReply::Extents)
         }
-        Guess::WriteLease { inode, directory } => {
+        PrefetchRequest::WriteLease { inode, directory } => {
             ask(view, token, Query::attributes(directory))?;
-            ask(view, token, Query::attributes(inode)).map(Guessed::Attributes)
+            ask(view, token, Query::attributes(inode)).map(PrefetchReply::Attributes)
         }
     }
 }

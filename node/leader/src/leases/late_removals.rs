@@ -84,7 +84,7 @@ impl Leases {
         let mut lockers = HashMap::new();
         for &file in &files {
             let locks = view.locks(file)?;
-            let sessions = locks.held.iter().map(|lock| lock.session).chain(locks.decider);
+            let sessions = locks.held.iter().map(|lock| lock.session).chain(locks.delegate);
             lockers.extend(sessions.map(|session| (session, file)));
         }
         // The margin lets the eviction of a mount that has just fallen silent take effect.

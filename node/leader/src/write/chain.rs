@@ -1,25 +1,25 @@
 //! Replicates one chunk from this node, the *head*, to the nodes that should hold it.
 //!
-//! A bulk chunk travels along a chain: the head pushes it to one peer, which forwards it to the next, so each
-//! link carries each byte once. The peer with the smallest backlog comes first, which puts slow peers at the
-//! end. Small chunks go directly to every peer, which has the lowest latency. A bulk chunk is also sent
-//! directly if the head's link is fast, no other bulk transfer is in flight, and there are no more nodes than
-//! replicas.
+//! A bulk chunk travels along a chain: the head pushes it to one peer, a *forwarder*, which passes it to the
+//! next, so each link carries each byte once. The peer with the smallest backlog comes first, which puts slow
+//! peers at the end. Small chunks go directly to every peer, which has the lowest latency. A bulk chunk is
+//! also sent directly if the head's link is fast, no other bulk transfer is in flight, and there are no more
+//! nodes than replicas.
 //!
 //! Invariants:
 //! - A node counts as a holder only after it has confirmed the chunk to the head itself.
-//! - If a relay fails, stalls, skips a forward or is much slower than a push over the head's idle link would
-//!   be, the head pushes directly, and does not use that relay for a while ([`Trouble`]).
+//! - If a forwarder fails, stalls, skips a forward or is much slower than a push over the head's idle link
+//!   would be, the head pushes directly, and does not use that forwarder for a while ([`Trouble`]).
 //! - If a holder fails or lags, a spare node, if there is one, stores the replica instead ([`Targets`]). A
 //!   witness does so only if the holder has failed or is silent, because its little space is meant for a real
 //!   outage.
 //! - Transfers time out only when they stop making progress. Only queries and writes to the head's own disk
 //!   have fixed deadlines.
 //!
-//! A relay is bypassed for 5 s if it is eight times slower than another peer or than the head's idle link. A
-//! stall is 0.5 s of silence, or up to 2 s if the head's own link is slow. Before its first transfer, the
-//! head estimates the speed of its link from the incoming chunks. A relay never waits to forward: if a
-//! replica is not needed for the quorum and does not fit into the queue, recovery creates it later.
+//! A forwarder is bypassed for 5 s if it is eight times slower than another peer or than the head's idle
+//! link. A stall is 0.5 s of silence, or up to 2 s if the head's own link is slow. Before its first transfer,
+//! the head estimates the speed of its link from the incoming chunks. A forwarder never waits: if a replica
+//! is not needed for the quorum and does not fit into the queue, recovery creates it later.
 
 use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
@@ -47,8 +47,8 @@ use quorumfs_node_cluster::replication::{PushError, Receipt};
 
 /// Interval between checks of a slow transfer.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Time for a relay to say whether it is still forwarding a chunk.
-const RELAY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for a forwarder to say whether it is still forwarding a chunk.
+const FORWARDER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The silence of a lagging holder after which a witness takes its replica. A busy machine responds within
 /// this time.
 const WITNESS_AFTER: Duration = Duration::from_secs(2);
@@ -75,12 +75,12 @@ impl ReplicaError {
     }
 }
 
-/// The role in which this node replicates a chunk. A *stand-in* receives the chunk from the client in place
+/// The role in which this node replicates a chunk. A *relay* receives the chunk from the client in place
 /// of the leader.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Head {
     Leader,
-    StandIn,
+    Relay,
 }
 
 /// Replicates the chunks of which this node is the head.
@@ -105,16 +105,16 @@ enum Event {
 
 /// Whether a node is forwarding the chunk to its successor in the chain.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Relaying {
+enum ForwardState {
     Pending,
     Forwarding,
     Broken,
 }
 
 /// A replica's predecessor in the chain.
-struct Relay {
+struct Forwarder {
     member: Member,
-    state: watch::Receiver<Relaying>,
+    state: watch::Receiver<ForwardState>,
 }
 
 /// The state that the replicas of one chunk share.
@@ -131,7 +131,7 @@ struct Replication {
 struct Replica {
     of: Arc<Replication>,
     member: Member,
-    relaying: watch::Sender<Relaying>,
+    forwarding: watch::Sender<ForwardState>,
 }
 
 impl Replicator {
@@ -153,7 +153,7 @@ impl Replicator {
     /// replaces those that fail.
     ///
     /// # Errors
-    /// The replicas that failed, if the others do not form a quorum. A stand-in also fails as soon as a
+    /// The replicas that failed, if the others do not form a quorum. A relay also fails as soon as a
     /// quorum would need a lagging replica, because the leader may have a better link to that node.
     pub(super) async fn replicate(
         self: &Arc<Self>,
@@ -230,9 +230,9 @@ impl Replicator {
                     continue;
                 }
                 Event::Lagging => {}
-                // The leader verifies a stand-in's holders. It would wait for this one in vain, and then need
+                // The leader verifies a relay's holders. It would wait for this one in vain, and then need
                 // the chunk again.
-                Event::Silent if head == Head::StandIn => _ = holders.remove(&node),
+                Event::Silent if head == Head::Relay => _ = holders.remove(&node),
                 Event::Silent => continue,
             }
             for member in targets.replace(node).iter().filter_map(member) {
@@ -241,7 +241,7 @@ impl Replicator {
                 replication.begin(vec![member]);
                 open += 1;
             }
-            if head == Head::StandIn && !targets.are_enough() {
+            if head == Head::Relay && !targets.are_enough() {
                 break;
             }
         }
@@ -313,14 +313,14 @@ impl Replication {
             let copy = Replica {
                 of: Arc::clone(self),
                 member: member.clone(),
-                relaying: watch::Sender::new(Relaying::Pending),
+                forwarding: watch::Sender::new(ForwardState::Pending),
             };
             if copy.counts_as_backlog() {
                 *self.head.backlog.lock().entry(member.id).or_default() += 1;
             }
-            let state = copy.relaying.subscribe();
-            let relay = previous.replace(Relay { member, state });
-            quorumfs_runtime::spawn(copy.run(relay, std::mem::take(&mut rest)));
+            let state = copy.forwarding.subscribe();
+            let forwarder = previous.replace(Forwarder { member, state });
+            quorumfs_runtime::spawn(copy.run(forwarder, std::mem::take(&mut rest)));
         }
     }
 }
@@ -346,9 +346,9 @@ impl Replica {
         self.of.is_bulk() && !self.is_own()
     }
 
-    /// Writes the replica, through `relay` if there is one. Otherwise the node is the first in its chain,
+    /// Writes the replica, through `forwarder` if there is one. Otherwise the node is the first in its chain,
     /// followed by `rest`.
-    async fn run(self, relay: Option<Relay>, rest: Vec<NodeId>) {
+    async fn run(self, forwarder: Option<Forwarder>, rest: Vec<NodeId>) {
         let (place, result) = if self.is_own() {
             let stored = self.store().await;
             if stored.is_ok() {
@@ -356,13 +356,13 @@ impl Replica {
             }
             (ReplicaPlace::Own, stored)
         } else {
-            let receipt = match relay {
-                Some(relay) => self.through(relay).await,
+            let receipt = match forwarder {
+                Some(forwarder) => self.through(forwarder).await,
                 None => self.push(&rest).await,
             };
-            self.relaying.send_replace(match receipt {
-                Ok(Receipt { is_forwarding: true }) => Relaying::Forwarding,
-                _ => Relaying::Broken,
+            self.forwarding.send_replace(match receipt {
+                Ok(Receipt { is_forwarding: true }) => ForwardState::Forwarding,
+                _ => ForwardState::Broken,
             });
             if let Err(error) = &receipt {
                 let trouble = match error {
@@ -384,7 +384,7 @@ impl Replica {
 
     /// Signals that neither the client nor the next node of the chain should wait for this replica.
     fn report_lag(&self) {
-        if self.relaying.send_replace(Relaying::Broken) != Relaying::Broken {
+        if self.forwarding.send_replace(ForwardState::Broken) != ForwardState::Broken {
             // Sending fails if the client's result is already known.
             let _ = self.of.events.send((self.member.id, Event::Lagging));
         }
@@ -458,8 +458,8 @@ impl Replica {
         }
     }
 
-    /// Waits for the chunk to arrive from `relay`, and pushes it directly if the chain breaks.
-    async fn through(&self, mut relay: Relay) -> Result<Receipt, PushError> {
+    /// Waits for the chunk to arrive from `forwarder`, and pushes it directly if the chain breaks.
+    async fn through(&self, mut forwarder: Forwarder) -> Result<Receipt, PushError> {
         let head = &self.of.head;
         let id = self.of.chunk.id();
         let at_fault = tokio::select! {
@@ -469,12 +469,13 @@ impl Replica {
                 // The node is down.
                 Err(_) => self.member.id,
             },
-            () = self.chain_break(&mut relay) => {
-                // The relay may have stopped forwarding because it has finished, so check with the receiver.
-                let patience = head.context.peers.patience_with(relay.member.id, CHECK_INTERVAL);
+            () = self.chain_break(&mut forwarder) => {
+                // The forwarder may have stopped forwarding because it has finished, so check with the
+                // receiver.
+                let patience = head.context.peers.patience_with(forwarder.member.id, CHECK_INTERVAL);
                 match timeout(patience, head.context.peers.ask_for_receipt(&self.member, id, false)).await {
                     Ok(Ok(Some(receipt))) => return Ok(receipt),
-                    Ok(Ok(None)) => relay.member.id,
+                    Ok(Ok(None)) => forwarder.member.id,
                     Ok(Err(_)) | Err(_) => {
                         self.report_lag();
                         self.member.id
@@ -487,25 +488,25 @@ impl Replica {
         self.push(&[]).await
     }
 
-    /// Waits until `relay` has stopped forwarding the chunk, fails to respond, or is much slower than a
+    /// Waits until `forwarder` has stopped forwarding the chunk, fails to respond, or is much slower than a
     /// direct push would be.
-    async fn chain_break(&self, relay: &mut Relay) {
+    async fn chain_break(&self, forwarder: &mut Forwarder) {
         let peers = &self.of.head.context.peers;
-        let known = relay.state.wait_for(|state| *state != Relaying::Pending);
-        let mut is_forwarding = known.await.is_ok_and(|state| *state == Relaying::Forwarding);
+        let known = forwarder.state.wait_for(|state| *state != ForwardState::Pending);
+        let mut is_forwarding = known.await.is_ok_and(|state| *state == ForwardState::Forwarding);
         let began = Instant::now();
         while is_forwarding {
             sleep(CHECK_INTERVAL).await;
-            // A relay whose own link is slow makes progress and cannot tell that others are faster.
+            // A forwarder whose own link is slow makes progress and cannot tell that others are faster.
             let is_awaited = !self.of.events.is_closed();
-            if is_awaited && peers.would_outpace_relay(began.elapsed()) {
+            if is_awaited && peers.would_outpace_forwarder(began.elapsed()) {
                 return;
             }
-            let answer = peers.ask_for_receipt(&relay.member, self.of.chunk.id(), false);
-            let patience = peers.patience_with(relay.member.id, RELAY_TIMEOUT);
+            let answer = peers.ask_for_receipt(&forwarder.member, self.of.chunk.id(), false);
+            let patience = peers.patience_with(forwarder.member.id, FORWARDER_TIMEOUT);
             let Ok(Ok(receipt)) = timeout(patience, answer).await else {
                 // Sending fails if the client's result is already known.
-                let _ = self.of.events.send((relay.member.id, Event::Silent));
+                let _ = self.of.events.send((forwarder.member.id, Event::Silent));
                 return;
             };
             is_forwarding = receipt.is_some_and(|receipt| receipt.is_forwarding);

@@ -1,10 +1,10 @@
 //! Applies file lock operations. The rules for ranges are in [`quorumfs_proto::lock`].
 //!
-//! If only one session has locks on a file, it becomes the *decider* and manages them locally, without
-//! commands. When another session requests a lock, the request is queued and the decider is told to report
+//! If only one session has locks on a file, it becomes the *lock delegate* and manages them locally, without
+//! commands. When another session requests a lock, the request is queued and the delegate is told to report
 //! its locks. From then on each lock operation is a command, until only one session is left again. A session
-//! with a read-only mount token never becomes the decider, because a decider that does not report blocks
-//! every request, as an exclusive lock would.
+//! with a read-only mount token never becomes the lock delegate, because a delegate that does not report
+//! blocks every request, as an exclusive lock would.
 //!
 //! Queued requests are granted in order, and their sessions are notified ([`RowWriter::lock_news`]). A
 //! request that can neither be granted nor wait is dropped from the queue. Its session then retries and
@@ -24,7 +24,7 @@
 //! [`reclaim_locks`] refuses a mark, and [`reclaim_shared_locks`] takes the mount's own list.
 //!
 //! From [`level::CONFLICTS`] on, a *lock probe* ([`Lock::is_probe`]) neither marks nor deletes dormant locks:
-//! it is refused if there are any, and leaves the queue when the decider's session expires.
+//! it is refused if there are any, and leaves the queue when the lock delegate's session expires.
 
 use std::collections::BTreeSet;
 
@@ -77,16 +77,16 @@ impl RowWriter {
     ) -> Result<LockResult, Failure> {
         let before = self.get::<Locks>(&inode)?.unwrap_or_default();
         let mut file = before.clone();
-        if file.decider == Some(session) {
-            // Either the session is reporting its locks, or it never learned that it was the decider and the
-            // stored locks are current.
-            file.decider = None;
+        if file.delegate == Some(session) {
+            // Either the session is reporting its locks, or it never learned that it was the lock delegate
+            // and the stored locks are current.
+            file.delegate = None;
         }
         let result = match action {
             LockAction::Take { lock, waits } => {
                 let is_dormant = |session| !self.is_living(session);
                 if self.is_probe(lock)
-                    && file.decider.is_none_or(is_dormant)
+                    && file.delegate.is_none_or(is_dormant)
                     && sessions(&file).into_iter().any(is_dormant)
                 {
                     return Err(FsError::WouldBlock.into());
@@ -96,8 +96,8 @@ impl RowWriter {
                 } else {
                     self.remove_dormant(&mut file);
                 }
-                let may_decide = scope.is_none_or(|scope| !scope.is_read_only);
-                self.take_lock(inode, &mut file, lock, *waits, may_decide)?
+                let may_delegate = scope.is_none_or(|scope| !scope.is_read_only);
+                self.take_lock(inode, &mut file, lock, *waits, may_delegate)?
             }
             LockAction::Release { owner, range } => {
                 file.held.release(session, *owner, *range);
@@ -108,16 +108,16 @@ impl RowWriter {
             }
             LockAction::StopWaiting { lock } => {
                 file.queue.retain(|queued| queued.lock != *lock);
-                match file.decider.is_none() && file.held.covers(lock) {
+                match file.delegate.is_none() && file.held.covers(lock) {
                     // It was granted in the meantime.
-                    true => LockResult::Taken { decides: None },
+                    true => LockResult::Taken { delegated: None },
                     false => LockResult::Released,
                 }
             }
             LockAction::State { locks } => {
                 file.held.release_all(session);
                 for lock in locks {
-                    if file.decider.is_some() || file.held.conflicts(lock).next().is_some() {
+                    if file.delegate.is_some() || file.held.conflicts(lock).next().is_some() {
                         return Err(FsError::WouldBlock.into());
                     }
                     file.held.take(*lock);
@@ -141,11 +141,11 @@ impl RowWriter {
         file: &mut FileLocks,
         lock: &Lock,
         waits: bool,
-        may_decide: bool,
+        may_delegate: bool,
     ) -> Result<LockResult, Failure> {
-        if let Some(decider) = file.decider {
+        if let Some(delegate) = file.delegate {
             queue(file, lock, waits)?;
-            self.lock_news.push((decider, inode));
+            self.lock_news.push((delegate, inode));
             return Ok(LockResult::Queued);
         }
         if file.held.conflicts(lock).next().is_some() {
@@ -164,16 +164,16 @@ impl RowWriter {
             return Err(FsError::NoLocks.into());
         }
         let is_alone = file.queue.is_empty() && file.held.iter().all(|held| held.session == lock.session);
-        let decides = is_alone && may_decide;
-        file.decider = decides.then_some(lock.session);
+        let delegates = is_alone && may_delegate;
+        file.delegate = delegates.then_some(lock.session);
         Ok(LockResult::Taken {
-            decides: decides.then(|| file.held.clone()),
+            delegated: delegates.then(|| file.held.clone()),
         })
     }
 
     /// Grants the queued requests that have no conflict, and drops those that cannot wait.
     fn grant_queued(&mut self, inode: InodeNumber, file: &mut FileLocks) -> Result<(), StorageFault> {
-        if file.decider.is_some() {
+        if file.delegate.is_some() {
             return Ok(());
         }
         let mut at = 0;
@@ -229,8 +229,8 @@ impl RowWriter {
                         &stored
                     }
                 };
-                // A decider's locks are unknown until it reports them.
-                if there.decider.is_some() {
+                // A lock delegate's locks are unknown until it reports them.
+                if there.delegate.is_some() {
                     continue;
                 }
                 for queued in there
@@ -317,7 +317,7 @@ impl RowWriter {
             let before = self.get::<Locks>(&inode)?.unwrap_or_default();
             let mut file = before.clone();
             file.queue.retain(|queued| queued.lock.session != session);
-            if file.decider == Some(session) {
+            if file.delegate == Some(session) {
                 let probes = Vec::from_iter(file.queue.extract_if(.., |queued| self.is_probe(&queued.lock)));
                 self.lock_news
                     .extend(probes.iter().map(|probe| (probe.lock.session, inode)));
@@ -395,7 +395,7 @@ fn queue(file: &mut FileLocks, lock: &Lock, waits: bool) -> Result<(), FsError> 
 /// Returns the sessions that hold, request or manage locks on the file.
 fn sessions(file: &FileLocks) -> BTreeSet<SessionId> {
     let held = file.held.iter().map(|lock| lock.session);
-    held.chain(file.decider).chain(waiting(file)).collect()
+    held.chain(file.delegate).chain(waiting(file)).collect()
 }
 
 /// Returns the sessions that have a queued lock request.
@@ -420,8 +420,8 @@ pub(crate) fn reclaim_locks(
         }
         let mut file = before.clone();
         file.held.transfer(from, session);
-        if file.decider == Some(from) {
-            file.decider = Some(session);
+        if file.delegate == Some(from) {
+            file.delegate = Some(session);
         }
         transaction.writer.put_locks(inode, &before, &file);
     }

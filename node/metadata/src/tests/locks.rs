@@ -67,7 +67,7 @@ impl Files {
 
     fn holds(&self, inode: InodeNumber, lock: &Lock) -> bool {
         let file = self.node.view().locks(inode).unwrap();
-        file.decider.is_none() && file.held.covers(lock)
+        file.delegate.is_none() && file.held.covers(lock)
     }
 
     /// Checks that the per-session tables are consistent with the locks.
@@ -82,7 +82,7 @@ impl Files {
             waiting.extend(queued.clone());
             named.extend(queued);
             named.extend(file.held.iter().map(|lock| (lock.session, inode)));
-            named.extend(file.decider.map(|decider| (decider, inode)));
+            named.extend(file.delegate.map(|delegate| (delegate, inode)));
         }
         let sessions = view.layers.scan_keys::<LockSessions>(all()).unwrap();
         assert_eq!(sessions.map(Result::unwrap).collect::<BTreeSet<_>>(), named);
@@ -97,7 +97,7 @@ fn sole_session_manages_locks_until_contended() {
     let one = lock(1, 1, 0);
     let inode = files.one;
     let alone = LockResult::Taken {
-        decides: Some(HeldLocks::from_iter([one])),
+        delegated: Some(HeldLocks::from_iter([one])),
     };
     assert_eq!(files.take(inode, one, false), Ok(alone));
     // The session with the delegation may hold any lock by now, so even a non-blocking request is queued.
@@ -112,13 +112,13 @@ fn sole_session_manages_locks_until_contended() {
     assert_eq!(files.take(inode, taken, false), Err(FsError::WouldBlock));
     assert_eq!(
         files.take(inode, free, false),
-        Ok(LockResult::Taken { decides: None })
+        Ok(LockResult::Taken { delegated: None })
     );
     files.release(inode, own);
     files.release(inode, free);
     assert!(matches!(
         files.take(inode, taken, false),
-        Ok(LockResult::Taken { decides: Some(_) })
+        Ok(LockResult::Taken { delegated: Some(_) })
     ));
 }
 
@@ -159,7 +159,7 @@ fn queued_locks_are_granted_in_turn_and_their_sessions_are_told() {
     });
     files.check();
     assert!(files.holds(inode, &lock(3, 1, 0)));
-    let granted = LockResult::Taken { decides: None };
+    let granted = LockResult::Taken { delegated: None };
     assert_eq!(files.act(3, inode, stop), Ok(granted), "it was granted before");
 }
 
@@ -318,7 +318,7 @@ fn marked_locks_return_only_as_shared() {
     let mut files = Files::with_dormant_locks();
     assert_eq!(
         files.take(files.one, shared(3), false),
-        Ok(LockResult::Taken { decides: None })
+        Ok(LockResult::Taken { delegated: None })
     );
     assert_eq!(files.node.view().locks(files.one).unwrap().held.len(), 1);
     files.release(files.one, shared(3));

@@ -430,7 +430,7 @@ fn read_token_takes_only_shared_locks() {
         assert_eq!(run(&mut node, operation), Err(FsError::ReadOnly));
     }
     run(&mut node, lock(own, LockMode::Shared)).unwrap();
-    assert_eq!(node.view().locks(own).unwrap().decider, None);
+    assert_eq!(node.view().locks(own).unwrap().delegate, None);
     node.operate(rename((a, "f"), (b, "moved"))).unwrap();
     let action = LockAction::State { locks: Vec::new() };
     run(&mut node, Operation::Locks { inode: own, action }).unwrap();

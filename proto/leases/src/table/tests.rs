@@ -318,5 +318,5 @@ fn a_node_that_does_not_lead_grants_and_recalls_nothing() {
     assert!(table.changed(1, B, &file_changed(), ms(0)).is_empty());
 }
 
-mod guesses;
+mod prefetch;
 mod writes;

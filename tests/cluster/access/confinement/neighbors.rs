@@ -7,7 +7,7 @@ use quorumfs_proto::{
 };
 use quorumfs_tests::Sandbox;
 use quorumfs_tests::environment::{HANG, wait_for};
-use quorumfs_wire::{ChunkStatus, PutChunkRequest, StandInReport};
+use quorumfs_wire::{ChunkStatus, PutChunkRequest, RelayReport};
 
 use super::client::Session;
 use super::{Setting, assert_invalid, calls, chunk, lookup, write};
@@ -24,7 +24,7 @@ fn stall(client: &mut Session) {
     let (reply, _) = client.call(&ClientRequest::KeepAlive { session: client.id });
     assert!(matches!(reply, ClientResponse::Session(_)), "{reply:?}");
     let report = PutChunkRequest {
-        report: Some(StandInReport::default()),
+        report: Some(RelayReport::default()),
         ..(&chunk(client.id, 1, "unsent")).into()
     };
     assert_eq!(client.connection.put(report), Ok(ChunkStatus::NotFound));

@@ -5,7 +5,7 @@
 //! [`RecentChanges`] for the clients. A call must never see an older state of an inode than a call that
 //! finished before it started. If any one [`Rule`] is left out, the checker finds a violation.
 //!
-//! A smaller search adds a batch of guessed write leases, to which a read lease yields.
+//! A smaller search adds a batch of prefetched write leases, to which a read lease yields.
 //!
 //! A stopped or partitioned client is modelled by delaying its next step.
 
@@ -75,7 +75,7 @@ struct Protocol {
     has_batch: bool,
 }
 
-/// The progress of a batch of guessed write leases.
+/// The progress of a batch of prefetched write leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Batch {
     Unsent,

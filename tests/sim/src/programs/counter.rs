@@ -76,7 +76,7 @@ impl Program for Counter {
                     })
                     .await?;
                 anyhow::ensure!(
-                    locks.held.is_empty() && locks.queue.is_empty() && locks.decider.is_none(),
+                    locks.held.is_empty() && locks.queue.is_empty() && locks.delegate.is_none(),
                     "{locks:?}"
                 );
                 Ok(())

@@ -21,7 +21,7 @@ use crate::linearizable::History;
 use crate::risk::Receipt;
 use crate::time::sleep_up_to;
 
-/// The size of a file with two chunks that are large enough for a chain or a stand-in.
+/// The size of a file with two chunks that are large enough for a chain or a relay.
 const LARGE_BYTES: usize = 1_320_000;
 
 /// How the value is kept.

@@ -106,7 +106,7 @@ impl Walks {
                     Action::Rewrite => excuse_rejection(mount, self.rewrite(mount, &path).await)?,
                 }
                 hesitate().await;
-                // An abandoned walk leaves unused guesses behind.
+                // An abandoned walk leaves unused prefetches behind.
                 if random_bool(0.02) {
                     return Ok(());
                 }

@@ -28,13 +28,13 @@ use crate::replication::rpc::without_errno;
 
 /// A peer on a fast link counts as stalled after this much silence, and its chunks are rerouted.
 pub const STALL_TIME: Duration = Duration::from_millis(500);
-/// The target time to drain a peer's queue, and the bounds on the queue's size. A relay skips a forward if
-/// the queue is full, so the queue must absorb the bursts of several mounts.
+/// The target time to drain a peer's queue, and the bounds on the queue's size. A forwarder skips a forward
+/// if the queue is full, so the queue must absorb the bursts of several mounts.
 const QUEUE_TIME: Duration = Duration::from_secs(4);
 const QUEUE_BYTES_MIN: usize = 8 << 20;
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Below this throughput (about 100 Mbit/s), pushing a chunk to two peers concurrently adds more delay than
-/// relaying it.
+/// forwarding it.
 const SLOW_LINK_BYTES_PER_S: u64 = 12 << 20;
 /// The minimum number of bytes charged for a push, so that the queue also bounds the number of pushes.
 const COST_BYTES_MIN: usize = 8 << 10;
@@ -247,8 +247,8 @@ impl PeerChunks {
     }
 
     /// Whether the pushes to `node` have stalled, or are much slower than those to another peer. If other
-    /// links have no measurements, as after a long write through one relay, `node` is also compared with its
-    /// own earlier speed.
+    /// links have no measurements, as after a long write through one forwarder, `node` is also compared with
+    /// its own earlier speed.
     pub fn is_lagging(&self, node: NodeId) -> bool {
         let silence_min = self.patience(STALL_TIME);
         let all = self.streams.lock();
@@ -293,9 +293,9 @@ impl PeerChunks {
         bytes_per_s.is_some_and(|rate| rate < SLOW_LINK_BYTES_PER_S)
     }
 
-    /// Whether this node would deliver a chunk much faster than a relay that has been forwarding it for
+    /// Whether this node would deliver a chunk much faster than a forwarder that has been forwarding it for
     /// `waited`, and this node's own link is idle apart from pushes to much slower peers.
-    pub fn would_outpace_relay(&self, waited: Duration) -> bool {
+    pub fn would_outpace_forwarder(&self, waited: Duration) -> bool {
         let all = self.streams.lock();
         let meters = || all.values().map(|streams| &streams.pushes.meter);
         meters().any(|meter| meter.outpaces(waited))

@@ -3,7 +3,7 @@
 //! checking them against the metadata.
 //!
 //! Invariants:
-//! - A relay never waits to forward. If the queue to the next node is full it skips the forward and says so
+//! - A forwarder never waits. If the queue to the next node is full it skips the forward and says so
 //!   in its response, so chains that cross each other cannot deadlock.
 //! - A chunk that the head is waiting for is in transit, so recovery does not fetch it.
 

@@ -1,6 +1,6 @@
-//! Sends bulk chunks to one of their holders, the *stand-in*, which replicates them in place of the leader.
+//! Sends bulk chunks to one of their holders, the *relay*, which replicates them in place of the leader.
 //!
-//! With more nodes than replicas, this keeps the leader's link from limiting the whole cluster. If a stand-in
+//! With more nodes than replicas, this keeps the leader's link from limiting the whole cluster. If a relay
 //! fails, stalls or is much slower than the others, the client abandons all puts to it and avoids it for
 //! [`AVOID_TIME`].
 //!
@@ -24,15 +24,15 @@ use crate::chunk::FreshChunk;
 use crate::cluster::Cluster;
 use crate::connector::{Purpose, check_every};
 
-/// The silence after which a stand-in on a fast link is considered stalled. A healthy stand-in needs up to a
+/// The silence after which a relay on a fast link is considered stalled. A healthy relay needs up to a
 /// second to bypass a stalled peer.
 const STALL_TIME: Duration = Duration::from_millis(1_200);
-/// A stand-in is abandoned once its silence exceeds this multiple of the time that a later put took on
-/// another stand-in, and also exceeds `STALL_TIME`.
+/// A relay is abandoned once its silence exceeds this multiple of the time that a later put took on
+/// another relay, and also exceeds `STALL_TIME`.
 const OVERTAKEN_FACTOR: u32 = 4;
-/// Interval at which a pending put checks whether its stand-in has stalled or is slow.
+/// Interval at which a pending put checks whether its relay has stalled or is slow.
 const CHECK_INTERVAL: Duration = Duration::from_millis(150);
-/// Time for which a stand-in is not used after a failure.
+/// Time for which a relay is not used after a failure.
 const AVOID_TIME: Duration = Duration::from_secs(10);
 const LIMITS: NodeLimits = NodeLimits {
     queue_max: Window::TRANSFERS_MAX,
@@ -42,13 +42,13 @@ const LIMITS: NodeLimits = NodeLimits {
 };
 
 /// The streams of puts to nodes other than the leader.
-pub(crate) struct StandIns {
+pub(crate) struct Relays {
     cluster: Arc<Cluster>,
-    nodes: Mutex<HashMap<String, Arc<StandIn>>>,
+    nodes: Mutex<HashMap<String, Arc<Relay>>>,
 }
 
 /// The stream of puts to one node.
-pub(crate) struct StandIn {
+pub(crate) struct Relay {
     address: String,
     calls: NodeCalls<PutChunkRequest, PutChunkResponse>,
     meter: LinkMeter,
@@ -57,9 +57,9 @@ pub(crate) struct StandIn {
     failed_at: Mutex<Option<Instant>>,
 }
 
-impl StandIns {
-    pub(crate) fn new(cluster: Arc<Cluster>) -> StandIns {
-        StandIns {
+impl Relays {
+    pub(crate) fn new(cluster: Arc<Cluster>) -> Relays {
+        Relays {
             cluster,
             nodes: Mutex::default(),
         }
@@ -70,11 +70,11 @@ impl StandIns {
     }
 
     /// Returns the first usable holder of `chunk`; `None` if the chunk is to go to the leader.
-    pub(crate) fn choose(&self, chunk: &FreshChunk) -> Option<Arc<StandIn>> {
+    pub(crate) fn choose(&self, chunk: &FreshChunk) -> Option<Arc<Relay>> {
         let own = self.cluster.own_node.as_ref().map(|own| own.id());
         let (holders, all) = self.cluster.nodes(|nodes| {
             let is_bulk = chunk.payload().len() >= BULK_BYTES_MIN;
-            let holders = is_bulk.then(|| nodes.stand_ins_for(chunk.id(), own))?;
+            let holders = is_bulk.then(|| nodes.relays_for(chunk.id(), own))?;
             (!holders.is_empty()).then(|| (holders, nodes.addresses()))
         })?;
         let leader = self.cluster.leader_address()?;
@@ -93,9 +93,9 @@ impl StandIns {
     }
 
     /// Sends `chunk` to `node`, and returns the holders that it names; `None` if that fails.
-    pub(crate) async fn put(&self, node: &StandIn, chunk: &FreshChunk) -> Option<Vec<NodeRef>> {
+    pub(crate) async fn put(&self, node: &Relay, chunk: &FreshChunk) -> Option<Vec<NodeRef>> {
         let request = PutChunkRequest {
-            as_stand_in: true,
+            as_relay: true,
             ..chunk.request()
         };
         let transfer = node.meter.begin(chunk.payload().len());
@@ -129,15 +129,15 @@ impl StandIns {
             },
             () = lag => String::from("it is stalled or slow"),
         };
-        tracing::debug!(chunk = %chunk.id(), node = node.address, reason, "a stand-in did not replicate a chunk; it goes to the leader");
+        tracing::debug!(chunk = %chunk.id(), node = node.address, reason, "a relay did not replicate a chunk; it goes to the leader");
         *node.failed_at.lock() = Some(Instant::now());
         None
     }
 
     /// Whether the put that was sent to `node` at `began` should have completed long ago, judging by a later
     /// put. The meters take longer to show this, because the time that they measure includes the whole chain.
-    /// Every stand-in counts, because those whose chains pass through the slow node are delayed too.
-    fn is_overtaken(&self, node: &StandIn, began: Instant) -> bool {
+    /// Every relay counts, because those whose chains pass through the slow node are delayed too.
+    fn is_overtaken(&self, node: &Relay, began: Instant) -> bool {
         let waits_since = node
             .latest_put
             .lock()
@@ -150,7 +150,7 @@ impl StandIns {
             .any(|(later, took)| later > waits_since && waited > STALL_TIME.max(OVERTAKEN_FACTOR * took))
     }
 
-    fn connect(&self, address: &str) -> Arc<StandIn> {
+    fn connect(&self, address: &str) -> Arc<Relay> {
         let at = address.to_string();
         let cluster = self.cluster.clone();
         let calls = NodeCalls::new(LIMITS, Activity::default(), move |requests| {
@@ -158,7 +158,7 @@ impl StandIns {
             let at = at.clone();
             async move { cluster.open_puts(&at, Purpose::Bulk, requests).await }
         });
-        Arc::new(StandIn {
+        Arc::new(Relay {
             address: address.to_string(),
             calls,
             meter: LinkMeter::default(),
@@ -168,13 +168,13 @@ impl StandIns {
     }
 }
 
-impl StandIn {
+impl Relay {
     fn has_failed(&self) -> bool {
         self.failed_at.lock().is_some_and(|at| at.elapsed() < AVOID_TIME)
             || self.meter.is_stalled(self.calls.silence(), STALL_TIME)
     }
 
-    fn is_outpaced(&self, all: &HashMap<String, Arc<StandIn>>) -> bool {
+    fn is_outpaced(&self, all: &HashMap<String, Arc<Relay>>) -> bool {
         self.meter.is_outpaced(all.values().map(|other| &other.meter))
     }
 }

@@ -4,7 +4,7 @@
 //! instead of one for each file.
 //!
 //! Invariants:
-//! - A guess never recalls a write lease, and never counts as a use.
+//! - A prefetch never recalls a write lease, and never counts as a use.
 //! - A read lease lasts until its holder has acknowledged that it yields. Nothing has changed, so only the
 //!   batch waits for that, and a change in the meantime recalls the lease as usual.
 //! - The leader does not see reads from a cache, so it asks once. A holder that keeps the inode or comes back
@@ -45,19 +45,19 @@ impl YieldState {
     }
 
     /// Whether a lease that is granted again after this one is firm.
-    pub(super) fn shows_use(self, is_guess: bool, now: Time) -> bool {
+    pub(super) fn shows_use(self, is_prefetch: bool, now: Time) -> bool {
         match self {
             YieldState::Spare => false,
             YieldState::Firm => true,
-            YieldState::Yielded { until_s } => !is_guess && now.as_secs() < until_s.into(),
+            YieldState::Yielded { until_s } => !is_prefetch && now.as_secs() < until_s.into(),
         }
     }
 }
 
 impl LeaseTable {
-    /// Grants a read lease for a guess, if the state of `inode` at index `as_of` may be revealed without
+    /// Grants a read lease for a prefetch, if the state of `inode` at index `as_of` may be revealed without
     /// waiting.
-    pub fn grant_guess(&mut self, session: SessionId, inode: InodeNumber, as_of: u64, now: Time) -> bool {
+    pub fn grant_prefetch(&mut self, session: SessionId, inode: InodeNumber, as_of: u64, now: Time) -> bool {
         let inode = inode.leased_as();
         self.wait_for_inherited(session, now).is_none()
             && self
@@ -67,7 +67,7 @@ impl LeaseTable {
                 .flatten()
                 .all(|pending| pending.session == session)
             && !self.writes.is_needed_by_others(inode, session)
-            && self.add_grants(session, &[inode], as_of, Need::Guess, now)
+            && self.add_grants(session, &[inode], as_of, Need::Prefetch, now)
     }
 
     /// Whether `session` could get a write lease on `inode` before it changes it, once the other readers have

@@ -1,4 +1,4 @@
-//! Leases from guesses, and directories that several sessions use.
+//! Leases from prefetches, and directories that several sessions use.
 
 use super::*;
 
@@ -16,17 +16,20 @@ fn acknowledge(table: &mut LeaseTable, recalls: Vec<(SessionId, Recall)>) {
 }
 
 #[test]
-fn guess_reveals_no_unsettled_state() {
+fn prefetch_reveals_no_unsettled_state() {
     let mut table = leading();
     assert!(table.grant_write(A, DIRECTORY, (0, Some(1)), (&[], 0), ms(1)));
-    assert!(!table.grant_guess(B, DIRECTORY, 1, ms(2)));
+    assert!(!table.grant_prefetch(B, DIRECTORY, 1, ms(2)));
     assert!(table.open_recalls(A).is_empty());
     assert!(table.grant(C, &[FILE], 1, ms(2)));
     let recalls = table.changed(2, A, &file_changed(), ms(3));
-    assert!(!table.grant_guess(B, FILE, 2, ms(4)), "C may serve the old state");
+    assert!(
+        !table.grant_prefetch(B, FILE, 2, ms(4)),
+        "C may serve the old state"
+    );
     acknowledge(&mut table, recalls);
-    assert!(!table.grant_guess(B, FILE, 1, ms(5)));
-    assert!(table.grant_guess(B, FILE, 2, ms(5)));
+    assert!(!table.grant_prefetch(B, FILE, 1, ms(5)));
+    assert!(table.grant_prefetch(B, FILE, 2, ms(5)));
 }
 
 /// Lets A ask the readers of `FILE` to yield, with a batch that is recorded at `index`.
@@ -39,7 +42,7 @@ fn each_reader_yields_with_one_recall() {
     let mut table = leading();
     let files = [20, 21, 22].map(InodeNumber);
     assert!(table.grant(A, &files, 0, ms(1)) && table.grant(B, &files, 0, ms(1)));
-    assert!(table.grant_guess(C, files[0], 0, ms(1)));
+    assert!(table.grant_prefetch(C, files[0], 0, ms(1)));
     let recalls = table.ask_to_yield(A, &files.map(ChangedInode::without_names), 1, ms(2));
     assert_eq!(holders(&recalls), [B, C]);
     let grant =
@@ -103,8 +106,8 @@ fn active_reader_yields_once() {
     };
     assert!(!yields_again(|table| table.grant(B, &[FILE], 1, ms(9_000))));
     assert!(yields_again(|table| table.grant(B, &[FILE], 1, ms(11_000))));
-    assert!(yields_again(|table| table.grant_guess(B, FILE, 1, ms(9_000))));
-    // The writer's guess was right, so the reader has lost nothing.
+    assert!(yields_again(|table| table.grant_prefetch(B, FILE, 1, ms(9_000))));
+    // The writer's prefetch was used, so the reader has lost nothing.
     assert!(yields_again(|table| {
         table.changed(2, A, &file_changed(), ms(3)).is_empty() && table.grant(B, &[FILE], 2, ms(9_000))
     }));
