@@ -1,6 +1,8 @@
 //! Automatic snapshot management. The leader runs the `schedule`, and the `freeing` of space. Every node
 //! counts the observed time and the space that snapshots use.
 //!
+//! A date is *confirmed* once it has stopped jumping, and the leader's NTP servers have agreed with it since.
+//!
 //! `retention` decides which snapshots may be deleted. A new leader finds everything it needs in the
 //! metadata, except which snapshots are being read or restored.
 

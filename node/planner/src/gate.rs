@@ -1,6 +1,8 @@
 //! The gate for automatic decisions that cannot be undone. The code that carries one out takes a permit,
 //! which only this module can construct, and logs the evidence in it.
 //!
+//! The *replica floor* is the number of intact replicas below which the cluster never takes a chunk.
+//!
 //! Invariants:
 //! - What is unknown is never evidence: not a member's silence, not a missing disk, and not an unverified
 //!   replica.

@@ -1,5 +1,6 @@
 //! Placement groups: every chunk belongs to one of [`GROUP_COUNT`] groups, and each group names the slots
-//! that hold its chunks.
+//! that hold its chunks. If it names more than a chunk needs, their *scores*, hashes of the chunk and the
+//! slot, decide.
 //!
 //! The hashes use only integer arithmetic with a fixed key, so all nodes and mounts compute the same holders.
 //! They are part of the format.

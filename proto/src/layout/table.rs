@@ -1,5 +1,5 @@
 //! The layout table: the replicated record of each member's weight and zone, and of the holders of each
-//! placement group.
+//! placement group. Its *epoch* is the log index of the last change of members or layout.
 //!
 //! Invariants, which [`LayoutTable::changed`] maintains: there are [`GROUP_COUNT`] valid groups, every slot
 //! in a group or in the plan has a [`MemberRecord`], and the epoch never decreases. The order of fields and

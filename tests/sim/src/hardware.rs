@@ -1,5 +1,5 @@
-//! One randomized run on unequal hardware: members with disks, weights and zones, which are changed and lost
-//! while mounts work.
+//! A *hardware run*, which is randomized and has unequal hardware: members with disks, weights and zones,
+//! which are changed and lost while mounts work.
 //!
 //! The seed determines a [`plan`] of rounds. In each round an administrator makes one of the [`changes`], the
 //! site suffers one of the [`losses`], and [`outages`] strike at the steps that follow. Meanwhile, any of the

@@ -1,5 +1,5 @@
-//! One randomized run on equal nodes: starts the cluster, injects faults while the workloads run, and checks
-//! the result.
+//! An *ordinary run*, which is randomized and has equal nodes: starts the cluster, injects faults while the
+//! workloads run, and checks the result.
 //!
 //! In the runs where one node fails at a time (one in seven), a call may block for at most 3 s. In the
 //! others, a limit applies only after the faults have ended and all nodes participate again: 10 s, plus the

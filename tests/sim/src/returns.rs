@@ -1,4 +1,5 @@
-//! A run in which a laptop leaves and returns, while a desk works on its files before and during the absence.
+//! A *return*: a run in which a laptop leaves and comes back, while a desk works on its files before and
+//! during the absence.
 //!
 //! Nothing else fails, so the [`crate::judge`] knows exactly when the absence began. The applications ignore
 //! their errors and leave them to it. The run itself checks that a late save undoes no change of permissions,

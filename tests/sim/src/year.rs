@@ -1,4 +1,4 @@
-//! Months of mixed use on small disks, with the default snapshot schedule.
+//! A *run of many days*: months of mixed use on small disks, with the default snapshot schedule.
 //!
 //! The run checks that a write never fails while the live data and the protected snapshots fit, that no
 //! protected snapshot is lost, and that snapshots keep their contents. A [`user`] works for a few seconds at

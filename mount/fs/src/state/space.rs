@@ -1,5 +1,8 @@
 //! Remembers where the leader has reported enough space for all buffered writes.
 //!
+//! Space is *ample* if the disks and the quota have so much that a mount may buffer writes without an
+//! allowance.
+//!
 //! A write must not be accepted and then dropped, so it is buffered freely only where space is ample. If
 //! another client or an administrator takes that part of a quota meanwhile, the data is committed anyway. No
 //! other lock is taken under this one.

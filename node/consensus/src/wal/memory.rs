@@ -1,6 +1,8 @@
 //! The log in memory: the vote, the purge mark and the committed mark, each entry's id and location, and the
 //! newest entries themselves. Does no I/O.
 //!
+//! The two marks are the entries up to which the log is purged, and is known to be committed.
+//!
 //! Invariants:
 //! - `slots` are consecutive: slot `i` is entry `first + i`.
 //! - An entry without a location on disk is in memory; only entries with a location are evicted, oldest

@@ -4,7 +4,8 @@
 //! It takes everything that is queued (up to a bound), makes one batch of it, writes and flushes it once, and
 //! then notifies all waiting operations: a thousand appends that wait together share a flush. A
 //! [`DirectWriter`] writes and flushes while other tasks continue. The writer blocks if direct writes are
-//! unavailable, and for rare steps that may wait for space, such as starting a new file.
+//! unavailable, and for rare steps that may wait for space, such as starting a new file. An idle log is
+//! *sealed* with an empty batch, which advances its flushed watermark.
 //!
 //! A failed write or flush is not retried: every waiting operation fails, and [`FatalSignal`] is raised. A
 //! full disk is not a failure: the writer waits for space, and so do appends. A purge does not wait behind

@@ -23,8 +23,9 @@
 //! file is therefore not delegated. Only the mount knows what it held under a delegation, so
 //! [`reclaim_locks`] refuses a mark, and [`reclaim_shared_locks`] takes the mount's own list.
 //!
-//! From [`level::CONFLICTS`] on, a *lock probe* ([`Lock::is_probe`]) neither marks nor deletes dormant locks:
-//! it is refused if there are any, and leaves the queue when the lock delegate's session expires.
+//! From [`level::CONFLICTS`] on, a *lock probe* ([`Lock::is_probe`]), which `F_GETLK` requests only to make
+//! the delegate report, neither marks nor deletes dormant locks: it is refused if there are any, and leaves
+//! the queue when the lock delegate's session expires.
 
 use std::collections::BTreeSet;
 
