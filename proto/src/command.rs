@@ -71,15 +71,6 @@ impl Command {
         {
             return Err(FsError::InvalidArgument);
         }
-        let stands_alone = |operation: &Operation| {
-            matches!(
-                operation,
-                Operation::Accessed { .. }
-                    | Operation::Snapshot(_)
-                    | Operation::SortNames(_)
-                    | Operation::AdministerSnapshots(_)
-            )
-        };
         if self.operations.len() > 1 && self.operations.iter().any(stands_alone) {
             return Err(FsError::InvalidArgument);
         }
@@ -103,10 +94,6 @@ impl Command {
                 return Err(FsError::InvalidArgument);
             }
         }
-        let covers = |chunk: &NewChunk, extent: &Extent| {
-            chunk.id == extent.chunk
-                && u64::from(extent.chunk_offset) + u64::from(extent.length) <= u64::from(chunk.length)
-        };
         // An extent may reference only a chunk of the same command, because its bounds are not checked
         // anywhere else.
         let is_covered = |extent| self.chunks.iter().any(|chunk| covers(chunk, extent));
@@ -140,6 +127,23 @@ impl Command {
         };
         self.chunks.iter().map(inline).sum()
     }
+}
+
+/// Whether `operation` must be the only one in its command.
+fn stands_alone(operation: &Operation) -> bool {
+    matches!(
+        operation,
+        Operation::Accessed { .. }
+            | Operation::Snapshot(_)
+            | Operation::SortNames(_)
+            | Operation::AdministerSnapshots(_)
+    )
+}
+
+/// Whether `extent` references `chunk`, and lies within it.
+fn covers(chunk: &NewChunk, extent: &Extent) -> bool {
+    chunk.id == extent.chunk
+        && u64::from(extent.chunk_offset) + u64::from(extent.length) <= u64::from(chunk.length)
 }
 
 /// The inode that an operation refers to.

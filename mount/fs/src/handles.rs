@@ -289,21 +289,27 @@ impl<Put> InodeState<Put> {
     /// Whether a write to `range` is known to need no quota, because it replaces data or fills reserved
     /// space.
     pub fn is_allocated(&self, range: Range<u64>) -> bool {
-        let is_committed = |file: &Attributes| {
-            let mut holes_from = range.start;
-            for extent in self
-                .extents
-                .lookup(file.content_version, range.clone())
-                .unwrap_or_default()
-            {
-                if extent.file_offset <= holes_from {
-                    holes_from = extent.file_end();
-                }
-            }
-            file.allocated_bytes >= file.size || holes_from >= range.end
-        };
-        (range.end <= self.committed_size() && self.committed.as_ref().is_some_and(is_committed))
+        (range.end <= self.committed_size()
+            && self
+                .committed
+                .as_ref()
+                .is_some_and(|file| self.has_no_hole(file, &range)))
             || covers(&self.pending.buffer().overlay(range.clone()), range)
+    }
+
+    /// Whether the committed `file` is known to have no hole in `range`.
+    fn has_no_hole(&self, file: &Attributes, range: &Range<u64>) -> bool {
+        let mut holes_from = range.start;
+        for extent in self
+            .extents
+            .lookup(file.content_version, range.clone())
+            .unwrap_or_default()
+        {
+            if extent.file_offset <= holes_from {
+                holes_from = extent.file_end();
+            }
+        }
+        file.allocated_bytes >= file.size || holes_from >= range.end
     }
 
     pub fn committed_version(&self) -> Option<u64> {

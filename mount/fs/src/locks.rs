@@ -405,19 +405,29 @@ impl<C: Cluster> FileLocks<C> {
     /// Drops the locks of closed handles whose release is pending. The caller holds the delegation, or is
     /// about to report its locks.
     fn drop_closed(&self, file: &LockedFile, state: &mut LockState) {
-        let is_closed = |owner: &LockOwner| match owner {
-            LockOwner::OpenFile(handle) | LockOwner::Flock(handle) => {
-                *handle != NO_HANDLE && self.mount.open.get(*handle).is_err()
-            }
-            LockOwner::Process(_) | LockOwner::Mark => false,
-        };
-        let closed = Vec::from_iter(state.held().iter().map(|held| held.owner).filter(is_closed));
+        let closed = Vec::from_iter(
+            state
+                .held()
+                .iter()
+                .map(|held| held.owner)
+                .filter(|owner| self.is_closed(owner)),
+        );
         let session = state.session;
         for owner in &closed {
             state.held().release(session, *owner, LockRange::WHOLE);
         }
         if !closed.is_empty() {
             self.finish_release(file, state);
+        }
+    }
+
+    /// Whether `owner` is a handle that has been closed.
+    fn is_closed(&self, owner: &LockOwner) -> bool {
+        match owner {
+            LockOwner::OpenFile(handle) | LockOwner::Flock(handle) => {
+                *handle != NO_HANDLE && self.mount.open.get(*handle).is_err()
+            }
+            LockOwner::Process(_) | LockOwner::Mark => false,
         }
     }
 

@@ -120,13 +120,6 @@ impl Abilities {
         if found.is_symlink() && !self.links {
             return Ok(true);
         }
-        let has_value = |(name, wanted): &(Vec<u8>, Vec<u8>)| match xattr(path, name) {
-            Ok(value) => value == *wanted,
-            Err(Errno::NODATA) => {
-                !(self.privileged_xattrs || name.starts_with(b"user.") || name.starts_with(b"system."))
-            }
-            Err(_) => true,
-        };
         let mode = found.mode() & 0o7777;
         let has_owner = details.owner == owner_of(&found);
         let has_mode =
@@ -135,8 +128,22 @@ impl Abilities {
         Ok((has_mode || !self.modes || found.is_symlink())
             && (has_owner || !self.owners)
             && errors_ns.contains(&shortfall_ns(details, &found))
-            && details.xattrs.iter().all(has_value)
+            && details
+                .xattrs
+                .iter()
+                .all(|(name, wanted)| self.has_xattr(path, name, wanted))
             && replaceable_xattrs(path)?.all(|name| details.xattrs.iter().any(|(wanted, _)| *wanted == name)))
+    }
+
+    /// Whether the extended attribute `name` of `path` has the `wanted` value, or cannot be stored or read.
+    fn has_xattr(&self, path: &Path, name: &[u8], wanted: &[u8]) -> bool {
+        match xattr(path, name) {
+            Ok(value) => value == wanted,
+            Err(Errno::NODATA) => {
+                !(self.privileged_xattrs || name.starts_with(b"user.") || name.starts_with(b"system."))
+            }
+            Err(_) => true,
+        }
     }
 }
 

@@ -466,14 +466,18 @@ impl Survey<'_> {
 
 /// Whether the entry at `place` has lost metadata that it once had.
 pub(super) fn is_altered(record: &Record, place: &Path) -> bool {
-    let has_target = || match place.read_link() {
-        Ok(target) => target.as_os_str().as_bytes() == record.details.target,
-        // sshfs withholds targets that may lead out of its mount. A restore takes them from the manifest.
-        Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
-    };
     (record.is_stored
         && !Entry::open(place)
             .and_then(|entry| metadata::is_stored(&record.details, &entry))
             .unwrap_or(false))
-        || (record.version.kind == FileKind::Symlink && !has_target())
+        || (record.version.kind == FileKind::Symlink && !has_target(record, place))
+}
+
+/// Whether the symbolic link at `place` has the target of `record`.
+fn has_target(record: &Record, place: &Path) -> bool {
+    match place.read_link() {
+        Ok(target) => target.as_os_str().as_bytes() == record.details.target,
+        // sshfs withholds targets that may lead out of its mount. A restore takes them from the manifest.
+        Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
+    }
 }

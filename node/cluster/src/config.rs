@@ -670,24 +670,26 @@ fn ntp_servers(given: Vec<String>) -> Result<Vec<String>, String> {
         let reason = format!("{} servers; give 1 to {NTP_SERVERS_MAX}, or `none`", given.len());
         return Err(reason);
     }
-    let with_port = |server: &str| {
-        // An IPv6 address contains colons: it has a port only after brackets.
-        let bare_ipv6 = server.parse::<std::net::Ipv6Addr>().is_ok();
-        let whole = if bare_ipv6 {
-            format!("[{server}]:{NTP_PORT}")
-        } else if server.contains(':') && !server.ends_with(']') {
-            server.to_string()
-        } else {
-            format!("{server}:{NTP_PORT}")
-        };
-        if !is_host_and_port(&whole) {
-            return Err(format!(
-                "{server:?} is not HOST or HOST:PORT, as in pool.ntp.org:123"
-            ));
-        }
-        Ok(whole)
+    given.into_iter().map(with_ntp_port).collect()
+}
+
+/// Returns `server` as `HOST:PORT`, with the port of NTP unless it has one.
+fn with_ntp_port(server: &str) -> Result<String, String> {
+    // An IPv6 address contains colons: it has a port only after brackets.
+    let bare_ipv6 = server.parse::<std::net::Ipv6Addr>().is_ok();
+    let whole = if bare_ipv6 {
+        format!("[{server}]:{NTP_PORT}")
+    } else if server.contains(':') && !server.ends_with(']') {
+        server.to_string()
+    } else {
+        format!("{server}:{NTP_PORT}")
     };
-    given.into_iter().map(with_port).collect()
+    if !is_host_and_port(&whole) {
+        return Err(format!(
+            "{server:?} is not HOST or HOST:PORT, as in pool.ntp.org:123"
+        ));
+    }
+    Ok(whole)
 }
 
 /// Returns the path by which a node knows the disk at `text`. It does no I/O, because a disk may be unmounted

@@ -195,21 +195,14 @@ impl Rebalancer {
         let Some(table) = self.context.metadata.layout() else {
             return;
         };
-        let presence = |slot: &Slot, report: &MemberReport| Presence {
-            capacity_bytes: match table.members.get(slot) {
-                Some(record) if report.space.awaits_disk => record.capacity_bytes,
-                _ => report.usable_bytes,
-            },
-            participates: report.participates(),
-            has_lost_disk: report.unwritable_disks() > 0,
-            drains_disk: report
-                .disks
-                .iter()
-                .any(|disk| matches!(disk.state, DiskState::Draining | DiskState::Drained)),
-        };
         let members = reports
             .iter()
-            .map(|(slot, report)| (*slot, report.as_deref().map(|report| presence(slot, report))))
+            .map(|(slot, report)| {
+                (
+                    *slot,
+                    report.as_deref().map(|report| presence(&table, *slot, report)),
+                )
+            })
             .collect();
         self.absences.lock().observe(&table, &members, led);
     }
@@ -346,6 +339,22 @@ impl Rebalancer {
             .change_layout(based_on, change)
             .await
             .inspect(|_| self.wakeup.notify_one())
+    }
+}
+
+/// Returns what `report` shows of the member in `slot`. While a disk opens, the recorded capacity stands.
+fn presence(table: &LayoutTable, slot: Slot, report: &MemberReport) -> Presence {
+    Presence {
+        capacity_bytes: match table.members.get(&slot) {
+            Some(record) if report.space.awaits_disk => record.capacity_bytes,
+            _ => report.usable_bytes,
+        },
+        participates: report.participates(),
+        has_lost_disk: report.unwritable_disks() > 0,
+        drains_disk: report
+            .disks
+            .iter()
+            .any(|disk| matches!(disk.state, DiskState::Draining | DiskState::Drained)),
     }
 }
 

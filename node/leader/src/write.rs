@@ -171,29 +171,32 @@ impl WritePath {
         }
         self.admit(id, length, place).await?;
         let term = self.context.consensus.term();
-        let confirm = async |member: Member| {
-            let holds = if member.id == self.context.consensus.id() {
-                self.context.content.holds(id)
-            } else {
-                let answer = tokio::time::timeout(
-                    self.context.peers.patience(VERIFY_TIMEOUT),
-                    self.context.peers.ask_for_receipt(&member, id, false),
-                );
-                // After a timeout the client sends the chunk here, and should not wait for the same node
-                // again.
-                let answer = answer.await.inspect_err(|_| self.replicator.suspect(member.id));
-                matches!(answer, Ok(Ok(Some(_))))
-            };
-            holds.then_some(member.id)
-        };
         let mut members = self.context.consensus.members();
         members.retain(|member| claimed.contains(&member.id));
-        let confirmed = futures::future::join_all(members.into_iter().map(confirm)).await;
+        let confirming = members.into_iter().map(|member| self.confirm_holder(member, id));
+        let confirmed = futures::future::join_all(confirming).await;
         self.holders
             .lock()
             .remember(id, term, confirmed.into_iter().flatten().collect());
         work.has_succeeded = self.not_on_quorum(&[id]).is_empty();
         Ok(work.has_succeeded)
+    }
+
+    /// Returns the ID of `member` if it confirms in time that it holds the chunk `id`.
+    async fn confirm_holder(&self, member: Member, id: ChunkId) -> Option<NodeId> {
+        let holds = if member.id == self.context.consensus.id() {
+            self.context.content.holds(id)
+        } else {
+            let answer = tokio::time::timeout(
+                self.context.peers.patience(VERIFY_TIMEOUT),
+                self.context.peers.ask_for_receipt(&member, id, false),
+            );
+            // After a timeout the client sends the chunk here, and should not wait for the same node
+            // again.
+            let answer = answer.await.inspect_err(|_| self.replicator.suspect(member.id));
+            matches!(answer, Ok(Ok(Some(_))))
+        };
+        holds.then_some(member.id)
     }
 
     /// Checks that this node leads and that the cluster has space for a new chunk.

@@ -337,14 +337,12 @@ async fn get_parts(read_path: &ReadPath, request: &GetChunkRequest) -> GetChunkR
         .context
         .peers
         .note_foreground_work(request.bytes() as usize);
-    let mut parts = read_parts(&read_path.context.content, &request.parts).await;
-    let has_failed = |(response, part): (&GetChunkResponse, &ChunkPart)| match response.status() {
-        ChunkStatus::Corrupt | ChunkStatus::Unavailable => true,
-        // The chunk may have moved to another disk meanwhile.
-        ChunkStatus::NotFound => id_of(*part).is_some_and(|id| read_path.context.content.contains(id)),
-        _ => false,
-    };
-    let failed_at = parts.iter().zip(&request.parts).position(has_failed);
+    let disks = &read_path.context.content;
+    let mut parts = read_parts(disks, &request.parts).await;
+    let failed_at = parts
+        .iter()
+        .zip(&request.parts)
+        .position(|(response, part)| has_failed(disks, part, response));
     if let Some(at) = failed_at
         && let Ok((id, offset, length)) = requested_range(&request.parts[at].into())
     {
@@ -357,6 +355,16 @@ async fn get_parts(read_path: &ReadPath, request: &GetChunkRequest) -> GetChunkR
         status: ChunkStatus::Ok.into(),
         parts,
         ..GetChunkResponse::default()
+    }
+}
+
+/// Whether `response` lacks a `part` that `disks` should have.
+fn has_failed(disks: &Disks, part: &ChunkPart, response: &GetChunkResponse) -> bool {
+    match response.status() {
+        ChunkStatus::Corrupt | ChunkStatus::Unavailable => true,
+        // The chunk may have moved to another disk meanwhile.
+        ChunkStatus::NotFound => id_of(*part).is_some_and(|id| disks.contains(id)),
+        _ => false,
     }
 }
 

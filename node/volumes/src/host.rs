@@ -190,12 +190,7 @@ impl Host {
     /// session expires, if the mount has ended during an outage or with the machine.
     pub fn has_exited(&self, name: &VolumeName) -> bool {
         let option = self.token_option(name) + ",";
-        let is_mount = |process: u32| {
-            // Reading an application's arguments can hang while it waits for a mapped file on another mount.
-            processes::name(process).is_some_and(|name| name.starts_with("quorumfs"))
-                && (processes::arguments(process).join(",") + ",").contains(&option)
-        };
-        processes::all().is_ok_and(|mut all| !all.any(is_mount))
+        processes::all().is_ok_and(|mut all| !all.any(|process| is_mount_with(process, &option)))
     }
 
     fn token_option(&self, name: &VolumeName) -> String {
@@ -413,6 +408,13 @@ impl Host {
         atomic_file::replace(&file, &serde_json::to_vec(users)?, ORDINARY, Flush::Nothing)
             .or_cannot("write", &file)
     }
+}
+
+/// Whether `process` is a mount that was started with `option`, which ends with a comma.
+fn is_mount_with(process: u32, option: &str) -> bool {
+    // Reading an application's arguments can hang while it waits for a mapped file on another mount.
+    processes::name(process).is_some_and(|name| name.starts_with("quorumfs"))
+        && (processes::arguments(process).join(",") + ",").contains(option)
 }
 
 fn names_in(directory: &Path) -> Vec<VolumeName> {

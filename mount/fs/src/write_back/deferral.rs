@@ -283,14 +283,7 @@ impl<C: Cluster> WriteBack<C> {
             // The new name may be visible to other mounts.
             self.expose(&mut self.mount.leases.lock().queue);
         }
-        let follows = |signature: Signature<'_>| {
-            let mut targets = signature.inodes().filter_map(Target::number).peekable();
-            // An operation that does not identify all its inodes by number may affect any entry.
-            signature.moves_directories
-                || targets.peek().is_none()
-                || targets.any(|inode| self.follows_queue(inode))
-        };
-        if !signatures().any(follows) {
+        if !signatures().any(|signature| self.operation_follows_queue(signature)) {
             return Ok(());
         }
         let rejections = self.rejections.load(Relaxed);
@@ -301,6 +294,15 @@ impl<C: Cluster> WriteBack<C> {
             return Err(FsError::Io);
         }
         Ok(())
+    }
+
+    /// Whether an operation with this `signature` must be committed after the queue.
+    fn operation_follows_queue(&self, signature: Signature<'_>) -> bool {
+        let mut targets = signature.inodes().filter_map(Target::number).peekable();
+        // An operation that does not identify all its inodes by number may affect any entry.
+        signature.moves_directories
+            || targets.peek().is_none()
+            || targets.any(|inode| self.follows_queue(inode))
     }
 
     /// Prepares for an unmount: commits the queue, and defers nothing for a few seconds.

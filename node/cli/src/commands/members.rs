@@ -93,16 +93,9 @@ fn slot_of(node: &Node, name: &str) -> anyhow::Result<u16> {
 
 /// Finds a member by its address, its host, or its host without the domain.
 pub fn slot_among(members: &[MemberView], name: &str) -> anyhow::Result<u16> {
-    let is_named = |address: &str| {
-        let host = quorumfs_proto::address::split(address).0;
-        let short = host.split('.').next().unwrap_or(host);
-        [address, host, host.trim_matches(['[', ']']), short]
-            .iter()
-            .any(|form| form.eq_ignore_ascii_case(name))
-    };
     let named = members
         .iter()
-        .filter(|member| is_named(&member.grpc_address) || is_named(&member.http_address));
+        .filter(|member| is_named(&member.grpc_address, name) || is_named(&member.http_address, name));
     match &named.map(|member| member.slot).dedup().collect_vec()[..] {
         [] => bail!("no node is named '{name}'; `quorumfs members` lists the nodes"),
         [slot] => Ok(*slot),
@@ -111,6 +104,15 @@ pub fn slot_among(members: &[MemberView], name: &str) -> anyhow::Result<u16> {
             slots.iter().join(", ")
         ),
     }
+}
+
+/// Whether `name` is `address`, its host, or its host without the domain.
+fn is_named(address: &str, name: &str) -> bool {
+    let host = quorumfs_proto::address::split(address).0;
+    let short = host.split('.').next().unwrap_or(host);
+    [address, host, host.trim_matches(['[', ']']), short]
+        .iter()
+        .any(|form| form.eq_ignore_ascii_case(name))
 }
 
 /// Asks before a removal leaves only two of the voters. A cluster without a layout table refuses that itself.

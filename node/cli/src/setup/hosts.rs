@@ -104,10 +104,6 @@ pub fn wildcard(own: &str, peer: Option<&str>) -> anyhow::Result<Option<&'static
 /// Returns the one spelling of a host name or IP address that certificates, file names and settings use.
 pub fn host(text: &str) -> Result<String, &'static str> {
     let name = text.trim_end_matches('.').to_ascii_lowercase();
-    let is_label = |label: &str| {
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-        (1..64).contains(&label.len()) && label.bytes().all(is_allowed) && label.trim_matches('-') == label
-    };
     let is_numeric = name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
     match text.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(address) if address.is_unspecified() => {
@@ -121,6 +117,12 @@ pub fn host(text: &str) -> Result<String, &'static str> {
         Err(_) if name.len() <= 240 && !is_numeric && name.split('.').all(is_label) => Ok(name),
         Err(_) => Err("expected a host name or an IP address, without a port"),
     }
+}
+
+/// Whether `label` may stand between the dots of a host name.
+fn is_label(label: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    (1..64).contains(&label.len()) && label.bytes().all(is_allowed) && label.trim_matches('-') == label
 }
 
 #[cfg(test)]

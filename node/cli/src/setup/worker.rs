@@ -15,6 +15,7 @@ use quorumfs_local::invitation::WorkerString;
 use quorumfs_local::programs::mount_program;
 use quorumfs_local::system::{self, systemctl};
 use quorumfs_local::updatedb;
+use quorumfs_proto::machine::Machine;
 use quorumfs_proto::name::is_plain;
 use quorumfs_runtime::invitation::Invitation;
 use quorumfs_runtime::this_machine;
@@ -122,22 +123,28 @@ fn rival(node: &Node, own: [&str; 2]) -> anyhow::Result<Option<TokenView>> {
     };
     let machines: Vec<MachineView> = node.get("/machines")?;
     let tokens: Vec<TokenView> = node.get("/tokens")?;
-    let is_namesake = |token: &&TokenView| {
-        let users = users_of(&machines, "token", &token.id);
-        if !users.is_empty() {
-            let is_other = |user: &&MachineView| user.id != Some(this.id.to_string());
-            return users
-                .into_iter()
-                .filter(is_other)
-                .any(|user| user.hosts.contains(&this.host));
-        }
-        // A worker that has not connected yet shows its host name only in the name of its token.
-        token.name.strip_prefix(WORKER_TOKEN) == Some(&this.host)
-    };
     let is_worker = |token: &&TokenView| {
         token.name.starts_with(WORKER_TOKEN) && !token.invited && !own.contains(&token.id.as_str())
     };
-    Ok(tokens.iter().filter(is_worker).find(is_namesake).cloned())
+    Ok(tokens
+        .iter()
+        .filter(is_worker)
+        .find(|token| is_namesake(token, this, &machines))
+        .cloned())
+}
+
+/// Whether `token` belongs to another machine with the host name of `this` one.
+fn is_namesake(token: &TokenView, this: &Machine, machines: &[MachineView]) -> bool {
+    let users = users_of(machines, "token", &token.id);
+    if !users.is_empty() {
+        let is_other = |user: &&MachineView| user.id != Some(this.id.to_string());
+        return users
+            .into_iter()
+            .filter(is_other)
+            .any(|user| user.hosts.contains(&this.host));
+    }
+    // A worker that has not connected yet shows its host name only in the name of its token.
+    token.name.strip_prefix(WORKER_TOKEN) == Some(&this.host)
 }
 
 /// Stores the addresses and credentials that `redeem` returns, unless the settings are from the invitation

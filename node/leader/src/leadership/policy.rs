@@ -83,13 +83,18 @@ impl Candidate {
 /// best have rank 0.
 pub fn ranks(candidates: &[Candidate]) -> BTreeMap<NodeId, usize> {
     let rank = |candidate: &Candidate| {
-        let is_better = |other: &&Candidate| match other.fitness.cmp(&candidate.fitness) {
-            Ordering::Equal => other.is_preferred_to(candidate),
-            fitness => fitness == Ordering::Less,
-        };
-        (candidate.id, candidates.iter().filter(is_better).count())
+        let better = candidates.iter().filter(|other| is_better(other, candidate));
+        (candidate.id, better.count())
     };
     candidates.iter().map(rank).collect()
+}
+
+/// Whether `other` would be a better leader than `candidate`. Preference counts only at equal fitness.
+fn is_better(other: &Candidate, candidate: &Candidate) -> bool {
+    match other.fitness.cmp(&candidate.fitness) {
+        Ordering::Equal => other.is_preferred_to(candidate),
+        fitness => fitness == Ordering::Less,
+    }
 }
 
 /// The state of the rule on one node.

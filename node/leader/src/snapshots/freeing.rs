@@ -172,15 +172,9 @@ impl SnapshotKeeper {
             return Ok(Outlook::Freeing);
         }
         let delay = rounds.delayed_since.get_or_insert_with(Instant::now).elapsed();
-        let is_read = |id| {
-            self.read_at
-                .lock()
-                .get(id)
-                .is_some_and(|at| uptime() < *at + READER_GRACE)
-        };
         if !self.knows_space()
             || (is_returning && delay < DELAY_MAX)
-            || (delay < READER_GRACE && selected.iter().any(is_read))
+            || (delay < READER_GRACE && selected.iter().any(|id| self.is_being_read(*id)))
         {
             return Ok(Outlook::Freeing);
         }
@@ -205,6 +199,14 @@ impl SnapshotKeeper {
             seen_at: Instant::now(),
         });
         Ok(Outlook::Freeing)
+    }
+
+    /// Whether the snapshot `id` was read within [`READER_GRACE`].
+    fn is_being_read(&self, id: SnapshotId) -> bool {
+        self.read_at
+            .lock()
+            .get(&id)
+            .is_some_and(|at| uptime() < *at + READER_GRACE)
     }
 
     /// Whether deleted files are waiting for the session of a node or mount that has stopped responding.

@@ -143,27 +143,28 @@ impl SnapshotKeeper {
         let has_automatic = view
             .snapshots()
             .any(|snapshot| snapshot.kind == SnapshotKind::Automatic);
-        // A new leader does not know yet whether its peers are full, so it clears neither `stalled_since` nor
-        // `short_since`.
-        let since = |known: Option<ClockReading>, applies: bool| {
-            if applies && has_automatic {
-                known.or(Some(now))
-            } else if self.knows_space() {
-                None
-            } else {
-                known
-            }
-        };
         let is_stalled =
             schedule.is_none() || (self.why_paused().is_some() && view.has_changed_since_snapshot()?);
         // A shortage that unprotected snapshots can relieve is routine.
         let is_short = self.is_short_of_space()
             && (known.short_since.is_some() || self.is_exhausted.load(Ordering::Relaxed));
         Ok(ScheduleState {
-            stalled_since: since(known.stalled_since, is_stalled),
-            short_since: since(known.short_since, is_short),
+            stalled_since: self.since(known.stalled_since, is_stalled && has_automatic, now),
+            short_since: self.since(known.short_since, is_short && has_automatic, now),
             last_schedule: schedule.or_else(|| known.last_schedule.clone()),
         })
+    }
+
+    /// Returns since when a condition applies, given its `known` start. A new leader does not know yet
+    /// whether its peers are full, so it clears no start.
+    fn since(&self, known: Option<ClockReading>, applies: bool, now: ClockReading) -> Option<ClockReading> {
+        if applies {
+            known.or(Some(now))
+        } else if self.knows_space() {
+            None
+        } else {
+            known
+        }
     }
 
     /// Locks the snapshot of the last midnight, if the settings say so. The snapshot of `minute` must have

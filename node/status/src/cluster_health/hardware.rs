@@ -38,15 +38,10 @@ impl Hardware {
     /// Returns what the cluster survives if at most `members` work.
     pub(super) fn survival(&self, members: &[MemberState]) -> Survival {
         let participating = || members.iter().filter(|member| member.participates());
-        let is_complete = |member: &&MemberState| {
-            member.report.as_ref().is_some_and(|report| {
-                !report.is_healing() && !report.is_stalled && !report.disks.iter().any(|disk| disk.is_silent)
-            })
-        };
         let working = Working {
             participating: participating().map(|member| member.id).collect(),
             complete: participating()
-                .filter(is_complete)
+                .filter(|member| is_complete(member))
                 .map(|member| member.id.slot)
                 .collect(),
         };
@@ -101,4 +96,11 @@ impl Hardware {
             members: members.iter().map(|member| member.id.slot).collect(),
         })
     }
+}
+
+/// Whether `member` reports that it has all its replicas, and can serve them.
+fn is_complete(member: &MemberState) -> bool {
+    member.report.as_ref().is_some_and(|report| {
+        !report.is_healing() && !report.is_stalled && !report.disks.iter().any(|disk| disk.is_silent)
+    })
 }

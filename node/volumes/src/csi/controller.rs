@@ -314,22 +314,24 @@ impl Controller {
 
 /// Fails with NOT_FOUND if no machine can have the host name `worker`.
 fn require_worker(cluster: &Cluster, worker: &str) -> anyhow::Result<()> {
-    let may_be = |machine: &MachineView| {
-        // A plugin without a machine key reports no host name, and may have any of these roles.
-        let is_unknown = machine.id.is_none()
-            && ["worker", "node", "administrator"]
-                .iter()
-                .any(|role| machine.is(role));
-        is_unknown || machine.is_called(worker)
-    };
     let machines: Vec<MachineView> = cluster.node.get("/machines")?;
     ensure!(
-        worker == host_name()? || machines.iter().any(may_be),
+        worker == host_name()? || machines.iter().any(|machine| may_be(machine, worker)),
         Status::not_found(format!(
             "no worker has the host name {worker:?}; run `quorumfs join` there"
         ))
     );
     Ok(())
+}
+
+/// Whether `machine` may have the host name `worker`.
+fn may_be(machine: &MachineView, worker: &str) -> bool {
+    // A plugin without a machine key reports no host name, and may have any of these roles.
+    let is_unknown = machine.id.is_none()
+        && ["worker", "node", "administrator"]
+            .iter()
+            .any(|role| machine.is(role));
+    is_unknown || machine.is_called(worker)
 }
 
 /// Returns the volume or snapshot `name` in `parent`. If there is none, it publishes the draft that `prepare`

@@ -108,13 +108,17 @@ pub fn token_directory(cluster: &Cluster, id: &VolumeId) -> anyhow::Result<Strin
         return Ok(id.directory());
     };
     let boundaries: Vec<DirectoryQuota> = cluster.node.get("/quotas/")?;
-    let is_boundary = |above: &&Path| {
-        // The deletion of a dynamic volume looks for tokens inside it, even if it was never mounted.
-        let is_volume = above.ends_with(FILES) && above.ancestors().nth(2) == Some(VOLUMES.as_ref());
-        is_volume || boundaries.iter().any(|known| Path::new(&known.path) == *above)
-    };
-    let nearest = Path::new(path).ancestors().find(is_boundary);
+    let nearest = Path::new(path)
+        .ancestors()
+        .find(|above| is_boundary(above, &boundaries));
     Ok(nearest.and_then(Path::to_str).unwrap_or_default().into())
+}
+
+/// Whether the directory `above` is one of `boundaries`, or has the files of a dynamic volume.
+fn is_boundary(above: &Path, boundaries: &[DirectoryQuota]) -> bool {
+    // The deletion of a dynamic volume looks for tokens inside it, even if it was never mounted.
+    let is_volume = above.ends_with(FILES) && above.ancestors().nth(2) == Some(VOLUMES.as_ref());
+    is_volume || boundaries.iter().any(|known| Path::new(&known.path) == above)
 }
 
 /// Fails with NOT_FOUND unless the volume exists.

@@ -24,21 +24,11 @@ use tar::Header;
 /// Names the entry at `path` if `result` says that the disk cannot have it, and passes on any other error.
 /// Returns whether the entry was written.
 pub fn unless_rejected(result: anyhow::Result<()>, path: &Path) -> anyhow::Result<bool> {
-    use ErrorKind::{AlreadyExists, IsADirectory, NotFound, PermissionDenied, TooManyLinks, Unsupported};
-
-    // exFAT reports a forbidden character as a missing file, and a link as forbidden or unsupported.
-    let concerns_entry = |error: &&io::Error| {
-        is_rejection(error)
-            || matches!(
-                error.kind(),
-                AlreadyExists | IsADirectory | NotFound | PermissionDenied | TooManyLinks | Unsupported
-            )
-    };
     let cause = result
         .as_ref()
         .err()
         .and_then(anyhow::Error::downcast_ref::<io::Error>);
-    let Some(reason) = cause.filter(concerns_entry) else {
+    let Some(reason) = cause.filter(|error| concerns_entry(error)) else {
         return result.map(|()| true).or_cannot("write", path);
     };
     complain!(
@@ -46,6 +36,18 @@ pub fn unless_rejected(result: anyhow::Result<()>, path: &Path) -> anyhow::Resul
         printable(&path.to_string_lossy())
     );
     Ok(false)
+}
+
+/// Whether `error` concerns only one entry, and not the whole disk. exFAT reports a forbidden character as a
+/// missing file, and a link as forbidden or unsupported.
+fn concerns_entry(error: &io::Error) -> bool {
+    use ErrorKind::{AlreadyExists, IsADirectory, NotFound, PermissionDenied, TooManyLinks, Unsupported};
+
+    is_rejection(error)
+        || matches!(
+            error.kind(),
+            AlreadyExists | IsADirectory | NotFound | PermissionDenied | TooManyLinks | Unsupported
+        )
 }
 
 /// Unpacks the single top-level directory in `stream`. Like `cp -r`, places it inside `to` if that exists,

@@ -230,20 +230,10 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
     }
     let tokens: Vec<TokenView> = node.get("/tokens")?;
     let machines: Vec<MachineView> = node.get("/machines")?;
-    // A plugin passes the CA on to its volumes whenever it gets it.
-    let is_followed = |mount: &MountView| {
-        let mut workers = tokens.iter().filter(|token| follows(token, &machines));
-        mount
-            .token
-            .as_ref()
-            .is_some_and(|token| token.name.starts_with(VOLUME_TOKEN))
-            && workers.any(|token| {
-                users_of(&machines, "token", &token.id)
-                    .iter()
-                    .any(|user| user.id == mount.machine)
-            })
-    };
-    let mounted = Vec::from_iter(mounts.iter().filter(|mount| !is_followed(mount)).filter_map(|mount| {
+    let unfollowed = mounts
+        .iter()
+        .filter(|mount| !is_followed(mount, &tokens, &machines));
+    let mounted = Vec::from_iter(unfollowed.filter_map(|mount| {
         let remedy = match (&mount.token, mount.authorities.contains(next)) {
             _ if mount.authorities.is_empty() => "it is unreachable",
             (None, false) => "copy the ca.pem of a node to it, and renew its certificate with `quorumfs tls mount NAME --renew`",
@@ -253,19 +243,9 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
         };
         Some(format!("the mount {}: {remedy}", printable(&mount.location)))
     }));
-    // Several machines may share a token.
-    let is_connected = |token: &TokenView| {
-        let using = Vec::from_iter(
-            mounts
-                .iter()
-                .filter(|mount| mount.token.as_ref().is_some_and(|used| used.id == token.id)),
-        );
-        let mut users = users_of(&machines, "token", &token.id).into_iter();
-        !using.is_empty() && users.all(|user| using.iter().any(|mount| mount.machine == user.id))
-    };
     let absent = tokens
         .iter()
-        .filter(|token| token.mount && !token.invited && !is_connected(token));
+        .filter(|token| token.mount && !token.invited && !is_connected(token, &mounts, &machines));
     // A plugin makes a new token for each mount, so only the plugin itself needs the CA.
     let (idle, absent): (Vec<_>, Vec<_>) = absent.partition(|token| token.name.starts_with(VOLUME_TOKEN));
     let mut absent = Vec::from_iter(absent.into_iter().map(|token| {
@@ -293,21 +273,41 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
     Ok(missed)
 }
 
+/// Whether `mount` is a volume of a worker that [`follows`] the CA. A plugin passes the CA on to its volumes
+/// whenever it gets it.
+fn is_followed(mount: &MountView, tokens: &[TokenView], machines: &[MachineView]) -> bool {
+    let mut workers = tokens.iter().filter(|token| follows(token, machines));
+    mount
+        .token
+        .as_ref()
+        .is_some_and(|token| token.name.starts_with(VOLUME_TOKEN))
+        && workers.any(|token| {
+            users_of(machines, "token", &token.id)
+                .iter()
+                .any(|user| user.id == mount.machine)
+        })
+}
+
+/// Whether `token` is in use by a connected mount, and by one on each of the machines that share it.
+fn is_connected(token: &TokenView, mounts: &[MountView], machines: &[MachineView]) -> bool {
+    let using = Vec::from_iter(
+        mounts
+            .iter()
+            .filter(|mount| mount.token.as_ref().is_some_and(|used| used.id == token.id)),
+    );
+    let mut users = users_of(machines, "token", &token.id).into_iter();
+    !using.is_empty() && users.all(|user| using.iter().any(|mount| mount.machine == user.id))
+}
+
 /// Names the machines with credentials for programs that never learn of a CA by themselves.
 fn name_other_clients(node: &Node, tokens: &[TokenView], machines: &[MachineView]) -> anyhow::Result<()> {
     let certificates: Vec<CertificateView> = credentials::optional_list(node, "/certificates")?;
-    let is_api = |token: &TokenView| !token.mount && !token.has_contact_key && token.scope != "backup";
-    let is_client = |found: &CertificateView| found.role.as_deref() != Some("node");
-    let needs_help = |held: &CredentialView| {
-        held.kind == "admin-token"
-            || tokens.iter().any(|token| token.id == held.id && is_api(token))
-            || certificates
-                .iter()
-                .any(|found| found.key == held.id && is_client(found))
-    };
-    let named = machines
-        .iter()
-        .filter(|machine| machine.credentials.iter().any(needs_help));
+    let named = machines.iter().filter(|machine| {
+        machine
+            .credentials
+            .iter()
+            .any(|held| needs_help(held, tokens, &certificates))
+    });
     let titles = named.map(|machine| printable(&machine.title())).join(", ");
     if !titles.is_empty() {
         complain!(
@@ -315,6 +315,17 @@ fn name_other_clients(node: &Node, tokens: &[TokenView], machines: &[MachineView
         );
     }
     Ok(())
+}
+
+/// Whether `held` is an API token or a client certificate, whose user must be given a new CA by hand.
+fn needs_help(held: &CredentialView, tokens: &[TokenView], certificates: &[CertificateView]) -> bool {
+    let is_api = |token: &TokenView| !token.mount && !token.has_contact_key && token.scope != "backup";
+    let is_client = |found: &CertificateView| found.role.as_deref() != Some("node");
+    held.kind == "admin-token"
+        || tokens.iter().any(|token| token.id == held.id && is_api(token))
+        || certificates
+            .iter()
+            .any(|found| found.key == held.id && is_client(found))
 }
 
 /// Whether `token` is that of a worker which fetches a new CA by itself. Of several machines that share a

@@ -214,15 +214,14 @@ pub(crate) fn count_changes(transaction: &mut Transaction) -> Result<(), Failure
             ledger.count(towards, u64::saturating_add, QuotaUse { bytes, inodes: 1 });
         }
     }
-    let overdraft = |is_admitted: bool, confined_max: u64| match (is_admitted, transaction.confinement()) {
-        (false, _) => 0,
-        // The log does not record allowances, so a client can claim one that it never got.
-        (true, Some(_)) => confined_max,
-        (true, None) => u64::MAX,
-    };
-    let extra_bytes = overdraft(transaction.charges.is_within_allowance, OVERDRAFT_BYTES_MAX);
+    let extra_bytes = overdraft(
+        transaction,
+        transaction.charges.is_within_allowance,
+        OVERDRAFT_BYTES_MAX,
+    );
     // A deferred creation may share its command with data that was not deferred.
     let extra_inodes = overdraft(
+        transaction,
         transaction.charges.is_within_allowance || transaction.deferral.was_used(),
         OVERDRAFT_INODES_MAX,
     );
@@ -249,6 +248,16 @@ pub(crate) fn count_changes(transaction: &mut Transaction) -> Result<(), Failure
         transaction.writer.put_quota(directory, quota);
     }
     Ok(())
+}
+
+/// Returns by how much `transaction` may exceed a quota. Only a change that a lease has admitted may do so.
+fn overdraft(transaction: &Transaction, is_admitted: bool, confined_max: u64) -> u64 {
+    match (is_admitted, transaction.confinement()) {
+        (false, _) => 0,
+        // The log does not record allowances, so a client can claim one that it never got.
+        (true, Some(_)) => confined_max,
+        (true, None) => u64::MAX,
+    }
 }
 
 impl RowWriter {
