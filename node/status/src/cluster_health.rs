@@ -21,7 +21,7 @@ use quorumfs_proto::layout::Slot;
 pub use self::hardware::Hardware;
 pub use self::problem::{Alert, BackupRestore};
 use self::problem::{Finding, Hope, counted};
-use crate::members::{hosts, reports, why_no_report, with_hosts};
+use crate::members::{any_awaits_disk, hosts, reports, why_no_report, with_hosts};
 
 /// Why nothing can be written through a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -218,7 +218,7 @@ impl Facts {
                     "{nodes}, but too few of them can write to their disks. Applications wait until enough can"
                 )
             }
-            Some(Obstacle::Full(_)) if reports(&self.members).any(|report| report.space.awaits_disk) => {
+            Some(Obstacle::Full(_)) if any_awaits_disk(&self.members) => {
                 format!("{nodes}, but disks are still opening. Writes wait for their space")
             }
             Some(Obstacle::Full(_)) => {
@@ -231,7 +231,7 @@ impl Facts {
     fn reasons(&self) -> Vec<Finding<'_>> {
         let mut reasons = Vec::new();
         // The space of an opening disk is unknown, and that disk is a problem of its own.
-        let awaits_disk = reports(&self.members).any(|report| report.space.awaits_disk);
+        let awaits_disk = any_awaits_disk(&self.members);
         let obstacle = self.obstacle.as_ref();
         let obstacle = obstacle.filter(|obstacle| !(awaits_disk && matches!(obstacle, Obstacle::Full(_))));
         reasons.extend(obstacle.map(|obstacle| match obstacle {

@@ -12,6 +12,11 @@ pub(crate) fn reports(members: &[MemberState]) -> impl Iterator<Item = &MemberRe
     members.iter().filter_map(|member| member.report.as_deref())
 }
 
+/// Whether any of `members` is still opening a disk, whose space is therefore unknown.
+pub(crate) fn any_awaits_disk(members: &[MemberState]) -> bool {
+    reports(members).any(|report| report.space.awaits_disk)
+}
+
 /// Returns why there is no report from `member`.
 pub(crate) fn why_no_report(member: &MemberState) -> Option<&str> {
     let failure = member.failure.as_deref().unwrap_or("it has not been polled yet");

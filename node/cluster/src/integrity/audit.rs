@@ -129,7 +129,6 @@ impl Auditor {
 
     async fn follow_schedule(self: Arc<Self>, schedule: &mut Option<Schedule>) -> StepResult {
         let schedule = schedule.get_or_insert_with(|| Schedule::new(self.interval, Instant::now()));
-        schedule.routine_interval = self.context.routine.interval(self.interval);
         if self.context.consensus.take_suspicion() {
             warn!("this node's metadata has inconsistent rows; requesting an audit");
             schedule.suspect();
@@ -139,6 +138,7 @@ impl Auditor {
             leads_in: self.context.consensus.leads_in(),
             last,
             is_comparing: self.is_comparing.load(Ordering::Relaxed),
+            routine_interval: self.context.routine.interval(self.interval),
         };
         let begun = match schedule.next(state, Instant::now()) {
             None => Ok(()),

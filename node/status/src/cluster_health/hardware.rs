@@ -12,7 +12,7 @@ use quorumfs_planner::survival::{Working, tolerance};
 use quorumfs_proto::layout::Zone;
 
 use super::problem::{Finding, Shortage};
-use crate::members::reports;
+use crate::members::{any_awaits_disk, reports};
 
 /// Space is low below this part of the capacity, as in the alert rules. That is before snapshots are deleted
 /// to free space.
@@ -66,7 +66,7 @@ impl Hardware {
     pub(super) fn shortage(&self, members: &[MemberState]) -> Option<Shortage> {
         let space = &self.space;
         let is_any_full = reports(members).any(|report| !report.space.has_content_space);
-        if space.available_bytes == 0 || reports(members).any(|report| report.space.awaits_disk) {
+        if space.available_bytes == 0 || any_awaits_disk(members) {
             None
         } else if space.needs_witness {
             Some(Shortage::WitnessStandsIn(space.available_bytes))
@@ -88,7 +88,7 @@ impl Hardware {
         // An absent node or an opening disk lowers the numbers, and is reported by itself.
         let is_low = free_bytes < capacity_bytes / LOW_SPACE_PART
             && members.iter().all(MemberState::participates)
-            && !reports(members).any(|report| report.space.awaits_disk);
+            && !any_awaits_disk(members);
         (is_low || advice.is_some()).then(|| Finding::SpaceLow {
             free_bytes,
             capacity_bytes,

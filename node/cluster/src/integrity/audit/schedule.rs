@@ -34,6 +34,8 @@ pub struct AuditState {
     pub last: Option<(u64, u64)>,
     /// Whether an audit is in progress on this node.
     pub is_comparing: bool,
+    /// The interval of audits without a cause, which is longer if the metadata is large.
+    pub routine_interval: Duration,
 }
 
 /// The schedule of audits.
@@ -41,8 +43,6 @@ pub struct AuditState {
 pub struct Schedule {
     /// The configured interval.
     interval: Duration,
-    /// The interval of audits without a cause, which is longer if the metadata is large.
-    pub routine_interval: Duration,
     /// The term in which this node is the leader, and the time at which it took over.
     leads_since: Option<(u64, Instant)>,
     began: Instant,
@@ -58,7 +58,6 @@ impl Schedule {
     pub fn new(interval: Duration, now: Instant) -> Schedule {
         Schedule {
             interval,
-            routine_interval: interval,
             leads_since: None,
             began: now,
             seen: None,
@@ -78,6 +77,7 @@ impl Schedule {
             leads_in,
             last,
             is_comparing,
+            routine_interval,
         } = state;
         self.leads_since = leads_in.map(|term| match self.leads_since {
             Some((same, since)) if same == term => (same, since),
@@ -101,7 +101,7 @@ impl Schedule {
             || match self.leads_since {
                 Some((_, since)) => {
                     let last = seen_at.max(self.stepped).unwrap_or(self.began);
-                    now.duration_since(last) >= self.routine_interval
+                    now.duration_since(last) >= routine_interval
                         || now.duration_since(since) >= AFTER_CHANGE && not_compared_since(since)
                 }
                 None => now.duration_since(self.began) >= AFTER_START && seen_at.is_none(),
@@ -128,6 +128,7 @@ mod tests {
             leads_in,
             last,
             is_comparing: false,
+            routine_interval: INTERVAL,
         }
     }
 
