@@ -414,7 +414,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let flags = flags.0;
         let writes = flags & libc::O_ACCMODE != libc::O_RDONLY;
         let place = writes.then(|| self.place_of(inode)).flatten();
-        let effective = self.effective_flags(request, flags, self.capabilities.maps_direct_handles);
+        let effective = self.effective_flags(request, flags);
         let caller = request.pid();
         let visit = self.visit(request, inode);
         let inode = self.cluster_inode(inode);
@@ -460,7 +460,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let place = EntryLocation::In(parent, name.clone());
         let parent = self.cluster_inode(parent);
         let caller = request.pid();
-        let flags = self.effective_flags(request, flags.0, self.capabilities.maps_direct_handles);
+        let flags = self.effective_flags(request, flags.0);
         let view = self.view.clone();
         let maps_direct = self.capabilities.maps_direct_handles;
         self.serve_yielding(
@@ -494,7 +494,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let call = (Verb::Create, request, parent, reply);
         let new = self.new_file(mode, umask, owner);
         let parent = self.cluster_inode(parent);
-        let flags = self.effective_flags(request, flags.0, self.capabilities.maps_direct_handles);
+        let flags = self.effective_flags(request, flags.0);
         let view = self.view.clone();
         let maps_direct = self.capabilities.maps_direct_handles;
         self.serve_yielding(
@@ -579,8 +579,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let caller = self.caller(request);
         let mut part = (position != WritePosition::At(offset))
             .then(|| self.appends.arrive((inode, thread), offset, transfer.order.0));
-        let may_bypass = flags.0 & (libc::O_DIRECT | libc::O_APPEND | libc::O_WRONLY) != 0;
-        let rollbacks = may_bypass.then(|| self.rollbacks.clone());
+        let rollbacks = (flags.0 & (libc::O_DIRECT | libc::O_APPEND) != 0).then(|| self.rollbacks.clone());
         self.serve_write(
             self.transfer_interrupted_by(handle.0, flags),
             (request, inode, reply),
@@ -1175,10 +1174,8 @@ impl<C: Cluster> FuseAdapter<C> {
 
     /// Converts the flags of open(2), and applies the mount's access time option unless they include
     /// O_NOATIME.
-    fn effective_flags(&self, request: &Request, flags: i32, maps_direct: bool) -> OpenFlags {
+    fn effective_flags(&self, request: &Request, flags: i32) -> OpenFlags {
         let mut flags = OpenFlags::from(flags);
-        // A kernel that cannot map direct handles also keeps the cached pages that their writes outdate.
-        flags.uncached = flags.write && !flags.read && maps_direct;
         if flags.write || flags.direct {
             flags.process = self.caller(request).process();
         }

@@ -220,7 +220,7 @@ impl<C: Cluster> Filesystem<C> {
             // ones.
             self.mount.open.page_versions.forget(file.open_inode.inode);
             self.pages.drop_pages(&file.open_inode, offset).await;
-        } else if (is_direct || file.flags.direct || file.flags.uncached) && !file.flags.append {
+        } else if (is_direct || file.flags.direct) && !file.flags.append {
             Box::pin(
                 self.pages
                     .drop_overwritten(&file.open_inode, offset..offset + u64::from(length)),
@@ -311,8 +311,7 @@ impl<C: Cluster> Filesystem<C> {
             return self.write_back.report_to_sync(file.open_inode.inode);
         }
         // O_DIRECT may have been set after the open, as InnoDB does.
-        let bypasses_page_cache =
-            file.flags.append || file.flags.direct || file.flags.uncached || flags.direct;
+        let bypasses_page_cache = file.flags.append || file.flags.direct || flags.direct;
         // The call has not returned yet, and an append is atomic only if its parts are committed together.
         let continues = matches!(
             position,

@@ -30,7 +30,7 @@ const OBJECT_LOOKUPS_MAX: u32 = 16;
 pub struct Opened {
     /// The handle for later operations.
     pub handle: Handle,
-    /// Whether reads and writes must bypass the kernel's page cache (O_APPEND, O_WRONLY).
+    /// Whether reads and writes must bypass the kernel's page cache (O_APPEND).
     pub direct_io: bool,
     /// Whether the handle is best served without the page cache, so that its writes can run concurrently
     /// (O_DIRECT). Readers gain nothing by that, and the kernel would no longer check the size of the file
@@ -261,7 +261,7 @@ impl<C: Cluster> Filesystem<C> {
         }
         Opened {
             handle: self.mount.open.add(open_inode, flags, drop_id),
-            direct_io: flags.append || flags.uncached,
+            direct_io: flags.append,
             parallel_writes: flags.direct && flags.write && !flags.append,
             // Reads from the page cache do not reach the mount, and would not update atime.
             keep_cache: drop_id.is_none() && flags.access_time != AccessTime::Strict,

@@ -13,8 +13,6 @@ pub struct OpenFlags {
     pub exclusive: bool,
     /// O_DIRECT: reads see the latest data, and writes are committed before they return.
     pub direct: bool,
-    /// Whether buffered writes bypass the kernel's page cache. A copy then costs less, and evicts nothing.
-    pub uncached: bool,
     /// O_SYNC or O_DSYNC: each write is durable when it returns.
     pub sync: bool,
     /// The reads that update atime.
@@ -54,7 +52,6 @@ impl From<i32> for OpenFlags {
             append: flags & libc::O_APPEND != 0,
             exclusive: flags & libc::O_EXCL != 0,
             direct: flags & libc::O_DIRECT != 0,
-            uncached: false,
             sync: flags & libc::O_DSYNC != 0,
             access_time: match flags & libc::O_NOATIME {
                 0 => AccessTime::Relative,

@@ -16,6 +16,7 @@ use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::{Attributes, Command, FsError, Operation, OperationResult, Outcome, SessionId};
 
+use crate::caches::chunk_cache::SMALL_FILE_BYTES_MAX;
 use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::handles::{OpenFile, WriteKind};
 use crate::mount::Mount;
@@ -24,10 +25,6 @@ use crate::state::flights::{SettledData, Settles};
 use crate::state::pending::{AwaitingSpace, HeldAppend, Queued, Through, WriteAttributes};
 use crate::state::tenure::Period;
 use crate::{Cluster, FreshContent as _, OpenInode, Put};
-
-/// The data of a written file up to this size stays in the chunk cache. Programs such as git read back what
-/// they have written, and write-only handles leave nothing in the page cache.
-const KEPT_FILE_BYTES_MAX: u64 = 8 << 20;
 
 /// Maximum number of times that a command replaces chunks which the cluster declared dead although their
 /// session is alive. Chunks of an expired session do not count: a session expires after a minute without
@@ -619,7 +616,7 @@ impl<C: Cluster> Mount<C> {
             return;
         };
         self.leases.extents.keep(self.cluster.session(), file, &extents);
-        if file.size <= KEPT_FILE_BYTES_MAX {
+        if file.size <= SMALL_FILE_BYTES_MAX {
             for (pack, chunk) in part.data().iter().zip(chunks) {
                 self.chunks.keep(chunk.id(), &pack.payload);
             }
