@@ -49,8 +49,14 @@ impl Record<'_> {
         self.layout.length == CHUNK_BYTES_MAX && length > CHUNK_BYTES_MAX / 2
     }
 
-    /// Like [`Record::read`], but bypasses the page cache. Returns `None` if that is not possible.
-    pub fn read_directly(self, offset: u32, length: u32) -> Result<Option<Blocks>, ContentError> {
+    /// Like [`Record::read`], but bypasses the page cache. Returns `None` if that is not possible. `turn`
+    /// is held until the data has arrived.
+    pub fn read_directly(
+        self,
+        offset: u32,
+        length: u32,
+        turn: impl Sized,
+    ) -> Result<Option<Blocks>, ContentError> {
         let blocks = self.blocks_of(offset, length)?;
         let (head, payload) = match direct::read_record(&self.segment.path, self.layout) {
             // The caller's read through the open file tells whether a missing file is a fault.
@@ -64,6 +70,7 @@ impl Record<'_> {
             }
             read => read.map_err(|error| self.failure(error))?,
         };
+        drop(turn);
         let payload = payload.slice(blocks.start as usize..blocks.end as usize);
         self.verified(self.decode(&head)?, blocks, payload).map(Some)
     }

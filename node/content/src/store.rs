@@ -562,8 +562,7 @@ impl ContentStore {
         if !record.suits_direct_read(length) {
             return Ok(None);
         }
-        let _in_order = self.long_reads.lock();
-        record.read_directly(offset, length)
+        record.read_directly(offset, length, self.long_reads.lock())
     }
 
     /// Returns the file of `record`, after the disk has begun to read a range of it.

@@ -4,6 +4,7 @@ mod clients;
 mod guests;
 mod studio;
 
+use std::io::{Read as _, Write as _};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -139,6 +140,8 @@ fn removal_ends_every_credential_on_every_node() {
             .without_token()
             .get(&common)
             .expect(&[200]);
+    }
+    for slot in [leader, followers[1]] {
         cluster.signal(slot, Signal::SIGSTOP);
     }
     cluster.signal(cut_off, Signal::SIGCONT);
@@ -225,6 +228,47 @@ fn user_gets_no_more_than_own_folders() {
     wait_for("the mount has ended", HANG, || {
         std::fs::write(laptop.path("late"), "x").is_err()
     });
+}
+
+#[test]
+fn leaver_gains_nothing_from_old_links_and_open_requests() {
+    let sandbox = Sandbox::light("people-leaver");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let (node, mount) = (cluster.http(1), cluster.mount());
+    let [anna, ben] = add_staff(node);
+    let guest = node.clone().without_token();
+    administer(
+        &cluster,
+        &mount,
+        "cd teams/office; echo plan >plan; echo his >private; chown 2004 private; chmod 600 private",
+    );
+    let suspended = share(&ben, node, "teams/studio", &json!({}));
+    node.delete("/groups/studio/members/ben").expect(&[204]);
+    node.ask("PUT", "/groups/studio/members/ben", "").expect(&[204]);
+    guest.get(&suspended).expect(&[403]);
+    node.post(
+        "/groups",
+        r#"{"name": "inner", "directory": "teams/office/inner"}"#,
+    )
+    .expect(&[400]);
+
+    let link = share(&anna, node, "teams/office", &json!({}));
+    let mut upload = std::net::TcpStream::connect(node.address()).unwrap();
+    let head = format!(
+        "PUT /upload/teams/office/plan HTTP/1.1\r\nHost: a\r\n{}: {}\r\n",
+        anna.0, anna.1
+    );
+    write!(
+        upload,
+        "{head}Content-Length: 4\r\nExpect: 100-continue\r\nConnection: close\r\n\r\n"
+    )
+    .unwrap();
+    upload.read_exact(&mut [0; 12]).unwrap();
+    node.delete("/users/anna?links_to=ben").expect(&[200]);
+    upload.write_all(b"late").unwrap();
+    assert!(std::io::read_to_string(upload).unwrap().contains("HTTP/1.1 403"));
+    assert_eq!(guest.get(&format!("{link}?file=plan")).text(), "plan\n");
+    guest.get(&format!("{link}?file=private")).expect(&[404]);
 }
 
 #[test]

@@ -62,7 +62,7 @@ fn at_desk(name: &str, job: impl FnOnce(&Desk<'_>)) {
     let Some(browser) = Browser::start(&sandbox) else {
         return;
     };
-    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let cluster = Cluster::builder(&sandbox).nodes(1).for_faults().start();
     let mount = cluster.mount_by_default();
     let desk = Desk {
         sandbox: &sandbox,

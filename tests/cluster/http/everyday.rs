@@ -103,7 +103,7 @@ fn ffmpeg_and_git_annex_store_their_files() {
 #[test]
 fn requests_to_a_paused_node_undo_no_later_upload() {
     let sandbox = Sandbox::light("left-paused");
-    let cluster = Cluster::builder(&sandbox).s3().start();
+    let cluster = Cluster::builder(&sandbox).for_faults().s3().start();
     let (leader, followers) = cluster.roles();
     let (slot, other) = (followers[0], cluster.http(leader));
     let paused = cluster.http(slot).address();
@@ -217,7 +217,7 @@ fn top_names_the_clients_of_every_node() {
 #[test]
 fn links_to_text_name_its_encoding() {
     let sandbox = Sandbox::light("charset");
-    let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
+    let cluster = Cluster::builder(&sandbox).nodes(1).s3().guarded().start();
     let (http, s3) = (cluster.http(1), cluster.s3(1));
     http.ask("PUT", "/upload/notes/a.txt", "école").expect(&[201]);
     s3.ask("PUT", "/notes/b", &[("content-type", "text/plain")], "école")
@@ -231,7 +231,10 @@ fn links_to_text_name_its_encoding() {
     .expect(&[200]);
     for (name, charset) in [("a.txt", "utf-8"), ("b", "utf-8"), ("c", "latin1")] {
         let link = quorumfs(&cluster, &format!("share notes/{name}"));
-        let reply = http.get(link[link.find("/shared/").unwrap()..].trim());
+        let reply = http
+            .clone()
+            .without_token()
+            .get(link[link.find("/shared/").unwrap()..].trim());
         assert_eq!(
             reply.header("content-type"),
             Some(&*format!("text/plain; charset={charset}"))
@@ -243,6 +246,7 @@ fn links_to_text_name_its_encoding() {
 fn no_route_shows_internals_without_a_majority() {
     let sandbox = Sandbox::light("no-majority");
     let cluster = Cluster::builder(&sandbox)
+        .for_faults()
         .guarded()
         .arguments(&["--request-timeout-ms", "1000"])
         .start();

@@ -191,6 +191,12 @@ impl<C: Cluster> Filesystem<C> {
         if position != WritePosition::At(offset) {
             self.mount.require_writable(&file, WriteKind::Append).await?;
         }
+        // The kernel removes a file's capabilities only before writes through its page cache.
+        let ends_capability = file.flags.append
+            && file
+                .open_inode
+                .attributes()
+                .is_some_and(|file| file.has_capability);
         let is_direct = transfer.is_direct(file.flags);
         let order = transfer.order;
         // Only appends that bypass the page cache are deferred: the kernel caches other appends where it
@@ -214,6 +220,9 @@ impl<C: Cluster> Filesystem<C> {
                     .write(&file, (offset, data), is_direct, privileges, page_write)
                     .await?;
             }
+        }
+        if ends_capability {
+            Box::pin(self.fsync(handle)).await?;
         }
         if position == WritePosition::At(offset) && file.flags.append {
             // These bytes bypassed the kernel's page cache, where another handle may just have cached the old

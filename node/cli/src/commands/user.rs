@@ -9,7 +9,7 @@ use anyhow::ensure;
 use bytesize::ByteSize;
 use clap::Subcommand;
 use itertools::Itertools as _;
-use quorumfs_api::access::{LINK_SCOPE, TokenView};
+use quorumfs_api::access::{LINK_SCOPE, PASSWORD_SCOPE, TokenView};
 use quorumfs_api::people::{GroupView, PasswordLink, RemovedUser, UserRequest, UserView};
 use quorumfs_api_client::{Node, json_of, present};
 use quorumfs_local::local_time::shown;
@@ -100,6 +100,14 @@ pub fn run(node: &Node, action: Option<&UserAction>, json: bool) -> anyhow::Resu
         }
         UserAction::Password { name } => {
             let link = json_of(node.send(&Method::POST, &format!("/users/{name}/password"))?)?;
+            let mut kept: Vec<TokenView> = node.get("/tokens")?;
+            kept.retain(|token| token.user.as_ref() == Some(name) && token.scope != PASSWORD_SCOPE);
+            if !kept.is_empty() {
+                complain!(
+                    "if the password was stolen, check these, which still work:{}",
+                    lines(&kept)
+                );
+            }
             present(&link, json, |link| show_link(&link))
         }
         UserAction::Remove { name, links_to, yes } => {
@@ -113,10 +121,9 @@ pub fn run(node: &Node, action: Option<&UserAction>, json: bool) -> anyhow::Resu
             present(&removed, json, |removed| report_removal(name, &removed))
         }
         UserAction::Export => {
-            print(&sysusers(
-                &node.get::<Vec<_>>("/users")?,
-                &node.get::<Vec<_>>("/groups")?,
-            ));
+            let (users, groups) = (node.get::<Vec<_>>("/users")?, node.get::<Vec<_>>("/groups")?);
+            require_same_ids(&users, &groups)?;
+            print(&sysusers(&users, &groups));
             Ok(())
         }
     }
@@ -188,6 +195,24 @@ fn list(users: Vec<UserView>) {
         ["NAME", "ID", "PASSWORD", "USED", "GROUPS", "HOME"],
         rows,
     ));
+}
+
+/// Fails if this machine has one of the names with another ID. systemd-sysusers would keep that silently.
+fn require_same_ids(users: &[UserView], groups: &[GroupView]) -> anyhow::Result<()> {
+    for UserView { user, .. } in users {
+        let (name, uid) = (&user.name, user.uid);
+        ensure!(
+            nix::unistd::User::from_name(name)?.is_none_or(|local| local.uid.as_raw() == uid),
+            "this machine has a user '{name}' whose ID is not {uid}; give one of them another name or ID"
+        );
+    }
+    for GroupView { name, gid, .. } in groups {
+        ensure!(
+            nix::unistd::Group::from_name(name)?.is_none_or(|local| local.gid.as_raw() == *gid),
+            "this machine has a group '{name}' whose ID is not {gid}; give one of them another name or ID"
+        );
+    }
+    Ok(())
 }
 
 /// Returns the lines of sysusers.d(5). The users cannot log in to that machine. Samba shares no home of a user whose

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - An ID that a user or a group has had is never given to one of another name.
-//! - No home overlaps with another home or with a team folder, because a mount reaches all of its tree.
+//! - No home or team folder overlaps with another, because a mount reaches all of its tree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -94,8 +94,8 @@ fn require_new_name(people: &People, name: &str, count: usize) -> Result<(), Api
 }
 
 fn require_valid_id(id: u32) -> Result<(), ApiError> {
-    // Root passes every check, and to chown(2) the highest number means "unchanged".
-    if id == 0 || id == u32::MAX {
+    // Root passes every check, 65534 stands for unknown IDs, and to chown(2) -1 means "unchanged".
+    if [0, 65_534, u16::MAX.into(), u32::MAX].contains(&id) {
         return Err(ErrorCode::InvalidOwner
             .because(format!("{id} cannot be the ID of a user or a group"))
             .hint("omit it, so that one is chosen"));
@@ -144,8 +144,17 @@ fn require_apart<'a>(
         .hint("choose another directory"))
 }
 
-fn homes(people: &People) -> impl Iterator<Item = (&String, &Vec<Name>)> {
-    people.users.iter().map(|(name, user)| (name, &user.home))
+/// Returns all homes and team folders, each with its owner's name.
+fn folders(people: &People) -> impl Iterator<Item = (&String, &Vec<Name>)> {
+    let teams = people
+        .groups
+        .iter()
+        .filter_map(|(name, group)| Some((name, group.directory.as_ref()?)));
+    people
+        .users
+        .iter()
+        .map(|(name, user)| (name, &user.home))
+        .chain(teams)
 }
 
 /// Adds the user `name`.
@@ -157,9 +166,7 @@ pub fn add_user(people: &mut People, name: &str, new: &User) -> Result<(), ApiEr
     for name in &new.groups {
         group(people, name)?;
     }
-    let teams = people.groups.iter();
-    let teams = teams.filter_map(|(name, group)| Some((name, group.directory.as_ref()?)));
-    require_apart(&new.home, homes(people).chain(teams))?;
+    require_apart(&new.home, folders(people))?;
     require_valid_id(new.owner.gid)?;
     let mut users = people.users.iter();
     let present = users.find_map(|(name, user)| (user.owner.uid == new.owner.uid).then_some(name));
@@ -175,10 +182,15 @@ pub fn add_group(people: &mut People, name: &str, new: &Group) -> Result<(), Api
     }
     require_new_name(people, name, people.groups.len())?;
     if let Some(directory) = &new.directory {
-        require_apart(directory, homes(people))?;
+        require_apart(directory, folders(people))?;
     }
-    let mut groups = people.groups.iter();
-    let present = groups.find_map(|(name, group)| (group.gid == new.gid).then_some(name));
+    let private = people
+        .users
+        .iter()
+        .filter(|(_, user)| user.owner.gid == user.owner.uid);
+    let groups = people.groups.iter().map(|(name, group)| (name, group.gid));
+    let mut groups = groups.chain(private.map(|(name, user)| (name, user.owner.gid)));
+    let present = groups.find_map(|(name, gid)| (gid == new.gid).then_some(name));
     claim_id(new.gid, name, present, &mut people.former_groups)?;
     people.groups.insert(name.to_string(), new.clone());
     Ok(())
@@ -196,8 +208,14 @@ pub fn remove_user(
     };
     people.former_users.insert(removed.owner.uid, name.to_string());
     if let Some(heir) = heir {
-        let handed = removed.tokens.into_keys().filter(|id| issuers.contains(id));
-        (user_mut(people, heir)?.tokens).extend(handed.map(|id| (id, Holding::Links)));
+        let heir = user_mut(people, heir)?;
+        for (id, holding) in removed.tokens.into_iter().filter(|(id, _)| issuers.contains(id)) {
+            let (owner, groups) = match holding {
+                Holding::Links(owner, groups) => (owner, &groups & &removed.groups),
+                _ => (removed.owner, removed.groups.clone()),
+            };
+            heir.tokens.insert(id, Holding::Links(owner, groups));
+        }
     }
     Ok(())
 }

@@ -170,6 +170,17 @@ impl Access {
         progress: &Activity,
         call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
     ) -> Result<T, CallError> {
+        if self
+            .caller
+            .rights
+            .validity
+            .as_ref()
+            .is_some_and(|is_valid| !is_valid.0())
+        {
+            return Err(CallError::Denied(
+                "the user has been removed, or has left a group".into(),
+            ));
+        }
         let call = call(Arc::clone(&self.filesystem));
         let call = ToEnd::with(call, |mut call| {
             Box::pin(async move { run_interrupted(Pin::new(&mut call)).await })

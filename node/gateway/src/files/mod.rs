@@ -61,7 +61,7 @@ use upload_order::UploadOrder;
 use upload_turns::UploadTurns;
 
 pub use access::{MountCertificate, Unprivileged};
-pub use rights::{Actor, Reach, Rights};
+pub use rights::{Actor, Reach, Rights, Validity};
 
 /// Default time for which a request waits for a quorum.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

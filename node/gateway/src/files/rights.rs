@@ -26,6 +26,18 @@ pub struct Rights {
     pub owner: Option<Owner>,
     /// The snapshots from before this time are hidden.
     pub horizon: Option<Timestamp>,
+    /// Ends a request in progress whose user has lost these rights.
+    pub validity: Option<Validity>,
+}
+
+/// Returns whether rights still hold. It is asked before each call to the filesystem.
+#[derive(Clone)]
+pub struct Validity(pub Arc<dyn Fn() -> bool + Send + Sync>);
+
+impl std::fmt::Debug for Validity {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Validity")
+    }
 }
 
 /// The paths of a user's home and team folders.
@@ -72,6 +84,7 @@ impl Rights {
             actor: Actor::Unchecked,
             owner: None,
             horizon: None,
+            validity: None,
         }
     }
 

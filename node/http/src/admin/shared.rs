@@ -4,6 +4,7 @@
 //! it, because a browser cannot add a header to a download.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use axum::extract::{Request, State};
 use axum::http::header::{SET_COOKIE, WWW_AUTHENTICATE};
@@ -42,11 +43,16 @@ const COOKIE_NAME: &str = "quorumfs_link";
 /// The least that an upload counts, so that a link cannot create any number of empty files.
 const UPLOAD_BYTES_MIN: u64 = 4096;
 
+/// The number of upload links whose uploads in progress are added up.
+const UPLOAD_LINKS_MAX: usize = 4096;
+
 /// The dependencies of the handlers.
 pub(super) struct Links {
     node: Arc<Node>,
     authorizer: Arc<Authorizer>,
     gateway: Gateway,
+    /// By upload link, the bytes that are being received.
+    in_flight: quick_cache::sync::Cache<u64, Arc<AtomicU64>>,
 }
 
 /// Returns the route that serves links. It is separate, because the layers of the other routes rewrite JSON
@@ -58,6 +64,7 @@ pub fn link_routes(node: Arc<Node>, authorizer: Arc<Authorizer>, gateway: Gatewa
             node,
             authorizer,
             gateway,
+            in_flight: quick_cache::sync::Cache::new(UPLOAD_LINKS_MAX),
         }))
         .into()
 }
@@ -270,11 +277,14 @@ pub(super) async fn upload(
         path: path.ok_or_else(invalid_link)?,
         inode,
         bytes_left,
+        in_flight: links
+            .in_flight
+            .get_or_insert_with(&id, || Ok::<_, ApiError>(Arc::default()))?,
     };
     let request = Request::from_parts(head, body);
     let delivery = links.gateway.receive_shared(inbox, rights, name, request).await?;
     // This also ends an upload whose link has been revoked meanwhile.
-    let bytes = delivery.bytes.max(bytes_left.clamp(1, UPLOAD_BYTES_MIN));
+    let bytes = delivery.bytes().max(bytes_left.clamp(1, UPLOAD_BYTES_MIN));
     let counted = AdminRequest::NoteUse(TokenId(share.issuer), Some(TokenId(id)), bytes);
     call_leader(&links.node, counted)
         .await?

@@ -87,7 +87,10 @@ pub(super) fn as_created(id: TokenId, token: &MountToken, ready: bool) -> TokenV
 pub(super) fn all_tokens(view: &View) -> Result<Vec<TokenView>, Failure> {
     let (mut tokens, people) = (Vec::new(), view.people());
     for (id, token) in view.tokens()? {
-        if !matches!(people.holder(id), Some((.., Holding::Account | Holding::Links))) {
+        if !matches!(
+            people.holder(id),
+            Some((.., Holding::Account | Holding::Links(..)))
+        ) {
             tokens.push((token.created, api_token_view(view, id, &token)?));
         }
     }

@@ -56,7 +56,10 @@ pub(crate) fn share_signature(key: &ClusterKey, share: &Share, digest: &Sha256) 
 
 /// Whether the token `id` has a secret that works, and so S3 keys.
 pub(crate) fn has_secret(people: &People, id: TokenId) -> bool {
-    !matches!(people.holder(id), Some((.., Holding::Account | Holding::Links)))
+    !matches!(
+        people.holder(id),
+        Some((.., Holding::Account | Holding::Links(..)))
+    )
 }
 
 /// A share link whose signature is correct.
@@ -109,7 +112,7 @@ impl Authorizer {
         let issuer = TokenId(share.issuer);
         let (key, view) = self.key_and_view(issuer).await?;
         let (digest, rights) = match view.token(issuer).map_err(unreadable)? {
-            Some(token) => (token.secret, rights_of(&view, issuer, &token)?),
+            Some(token) => (token.secret, rights_of(&self.node, &view, issuer, &token)?),
             None if issuer == NOBODY && self.is_open() => (NO_SECRET, Some(Rights::unchecked(&[]))),
             None => return Err(invalid_link()),
         };
@@ -174,7 +177,7 @@ impl Authorizer {
             .ok_or_else(unknown)?;
         // An access key is no secret, so this may also be a request with a wrong signature.
         self.note_use(id);
-        let rights = rights_of(&view, id, &token)?.ok_or_else(|| {
+        let rights = rights_of(&self.node, &view, id, &token)?.ok_or_else(|| {
             Code::ExpiredToken.because(format!("the token of this access key has expired; {REMEDY}"))
         })?;
         Ok(identity(

@@ -41,6 +41,7 @@ use quorumfs_metadata::machines::Held;
 use quorumfs_metadata::people::{Holding, People};
 use quorumfs_metadata::{ClusterKey, Token, TokenId, TokenScope, View};
 use quorumfs_node_core::sightings::key_of;
+use quorumfs_proto::permissions::User;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{Machine, Name, Timestamp, machine};
 use quorumfs_runtime::this_machine;
@@ -61,7 +62,7 @@ use quorumfs_node_gateway::connections::Requester;
 use quorumfs_node_gateway::dav::is_same_name;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::path::{display, joined};
-use quorumfs_node_gateway::files::{Actor, MountCertificate, Reach, Rights, Unprivileged};
+use quorumfs_node_gateway::files::{Actor, MountCertificate, Reach, Rights, Unprivileged, Validity};
 
 /// The name of the cookie that stores a browser's token.
 const COOKIE_NAME: &str = "quorumfs_token";
@@ -322,7 +323,7 @@ impl Authorizer {
         let holder = people.holder(token.id);
         let is_valid = |known: &Token| match holder {
             Some((_, user, Holding::Account)) => accounts::is_login(&view, user, token),
-            Some((.., Holding::Links)) => false,
+            Some((.., Holding::Links(..))) => false,
             _ => token.has_digest(&known.secret),
         };
         let Some(known) = view.token(token.id).map_err(unreadable)?.filter(is_valid) else {
@@ -333,7 +334,7 @@ impl Authorizer {
         let expired = || refused(format!("the token \"{}\" has expired", known.name));
         Ok(Admission {
             scope: known.scope,
-            rights: rights_of(&view, token.id, &known)?.ok_or_else(expired)?,
+            rights: rights_of(&self.node, &view, token.id, &known)?.ok_or_else(expired)?,
             person: holder.map(|(name, _, holding)| Person {
                 name: name.into(),
                 has_password: *holding == Holding::Account,
@@ -417,7 +418,7 @@ impl Authorizer {
 }
 
 /// Returns the rights that `token` gives to requests, S3 keys and links alike, or `None` if it has expired.
-fn rights_of(view: &View, id: TokenId, token: &Token) -> Result<Option<Rights>, ApiError> {
+fn rights_of(node: &Arc<Node>, view: &View, id: TokenId, token: &Token) -> Result<Option<Rights>, ApiError> {
     if token
         .expires
         .is_some_and(|expires| expires <= Timestamp::from(SystemTime::now()))
@@ -426,13 +427,18 @@ fn rights_of(view: &View, id: TokenId, token: &Token) -> Result<Option<Rights>, 
     }
     let mut rights = Rights::unchecked(&token.directory);
     let people = view.people();
-    if let Some((_, user, _)) = people.holder(id) {
+    if let Some((_, user, _)) = people.holder(id)
+        && let Some((actor, folders)) = people.standing(id)
+    {
         let account = view.token(user.account).map_err(unreadable)?;
-        let folders = people.folders(user).map(|(_, path)| path.to_vec());
         return Ok(account.map(|account| Rights {
-            reach: Some(Reach(folders.collect())),
-            actor: Actor::User(people.actor(user)),
-            owner: Some(user.owner),
+            reach: Some(Reach(folders.into())),
+            owner: Some(Owner {
+                uid: actor.uid,
+                gid: actor.gid,
+            }),
+            validity: Some(validity(node, people.epoch, id, actor.clone())),
+            actor: Actor::User(actor),
             horizon: Some(account.created),
             ..rights
         }));
@@ -448,6 +454,19 @@ fn rights_of(view: &View, id: TokenId, token: &Token) -> Result<Option<Rights>, 
         }
     }
     Ok(Some(rights))
+}
+
+/// Returns the check that the token `id`, which was admitted as `actor`, has lost neither its user nor a group.
+fn validity(node: &Arc<Node>, epoch: u64, id: TokenId, actor: User) -> Validity {
+    let node = node.clone();
+    Validity(Arc::new(move || {
+        let people = node
+            .parts()
+            .map(|parts| parts.context.view().people())
+            .unwrap_or_default();
+        let has_all = |(now, _): (User, _)| actor.groups.iter().all(|gid| now.groups.contains(gid));
+        people.epoch == epoch || people.standing(id).is_some_and(has_all)
+    }))
 }
 
 fn mac(key: &ClusterKey, parts: [&[u8]; 3]) -> hmac::Tag {

@@ -71,8 +71,9 @@ pub enum Holding {
     Api,
     /// To mount the folder of this group, or with `None` the home.
     Mount(Option<String>),
-    /// Only to serve the links of a removed user, whose token it was. Its secret no longer works.
-    Links,
+    /// Only to serve the links of a removed user, whose token it was. Its secret no longer works. That user
+    /// still knows the links, so they keep that user's IDs, and those groups that the holder has too.
+    Links(Owner, BTreeSet<String>),
 }
 
 /// A password, and the link with which to choose one.
@@ -110,13 +111,24 @@ impl People {
         all.filter(move |id| !kept.contains(id)).copied()
     }
 
-    /// Returns the IDs with which the permissions of `user` are checked.
-    pub fn actor(&self, user: &User) -> permissions::User {
-        let groups = user.groups.iter().filter_map(|name| self.groups.get(name));
-        permissions::User {
-            groups: groups.map(|group| group.gid).collect(),
-            ..user.owner.into()
-        }
+    /// Returns the IDs with which the permissions of a user's `token` are checked, and the folders it reaches.
+    pub fn standing(&self, token: TokenId) -> Option<(permissions::User, Vec<Vec<Name>>)> {
+        let (_, user, holding) = self.holder(token)?;
+        let (owner, names, home) = match holding {
+            Holding::Links(owner, groups) => (*owner, groups & &user.groups, None),
+            _ => (user.owner, user.groups.clone(), Some(user.home.clone())),
+        };
+        let groups = names.iter().filter_map(|name| self.groups.get(name));
+        let actor = permissions::User {
+            groups: groups.clone().map(|group| group.gid).collect(),
+            ..owner.into()
+        };
+        Some((
+            actor,
+            home.into_iter()
+                .chain(groups.filter_map(|group| group.directory.clone()))
+                .collect(),
+        ))
     }
 
     /// Returns the home of `user`, and then each team folder with the name of its group.

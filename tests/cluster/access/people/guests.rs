@@ -1,6 +1,8 @@
 //! What outsiders can do with links, and what they can learn.
 
 use std::fs;
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt as _;
 
 use quorumfs_tests::environment::{HANG, wait_for};
@@ -78,6 +80,33 @@ fn upload_link_takes_large_file_and_tells_nothing() {
         .ask("PUT", &format!("{link}more"), &"x".repeat(100_001))
         .expect(&[413]);
     assert!(!inbox.join("more").exists());
+}
+
+#[test]
+fn uploads_in_progress_share_the_size_of_their_link() {
+    let sandbox = Sandbox::light("guest-parallel");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let node = cluster.http(1);
+    let [anna, _] = add_staff(node);
+    let link = share(&anna, node, "home/anna", &json!({"upload_bytes": 5 << 20}));
+    // Neither body ever ends.
+    let uploads = ["a", "b"].map(|name| {
+        let mut upload = TcpStream::connect(node.address()).unwrap();
+        write!(
+            upload,
+            "PUT {link}{name} HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n",
+            5 << 20
+        )
+        .unwrap();
+        let _ = upload.write_all(&vec![0; 4 << 20]);
+        upload.set_nonblocking(true).unwrap();
+        upload
+    });
+    let is_refused = |upload: &TcpStream| {
+        let mut start = [0; 12];
+        upload.peek(&mut start).is_ok_and(|_| start.ends_with(b"413"))
+    };
+    wait_for("one is refused", HANG, || uploads.iter().any(is_refused));
 }
 
 #[test]

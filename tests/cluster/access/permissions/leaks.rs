@@ -219,6 +219,8 @@ fn no_route_shows_what_is_closed() {
                 } else if method == "COPY" || url.starts_with("/restore/") {
                     search(&what, &admin.get(&format!("/archive/{copy}")));
                     search(&what, &admin.get(&format!("/download/{copy}")));
+                    // The user would find what other clients may copy.
+                    admin.delete(&format!("/dav/{copy}"));
                 }
             }
         }

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use itertools::Itertools as _;
-use quorumfs_api::access::{CredentialView, MountView, TokenView};
+use quorumfs_api::access::{CredentialView, MountView, PASSWORD_SCOPE, TokenView};
 use quorumfs_api::identities::{CertificateView, InvitationView, TheftsView};
 use quorumfs_api::machines::{
     MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, is_same_host, named_after, select, users_of,
@@ -128,7 +128,22 @@ impl Inventory {
                 || (is_unused && is_called(named_after(&token.name)))
                 || mounts.iter().any(|mount| uses(mount, token))
         };
-        let tokens = Vec::from_iter(self.tokens.iter().filter(is_own_token).cloned());
+        let mut tokens = Vec::from_iter(self.tokens.iter().filter(is_own_token).cloned());
+        // A person's machine has that person's login, and a node's secrets can forge anybody's. A repetition
+        // must spare the passwords that were chosen since.
+        let can_forge = slot.is_some()
+            || own
+                .iter()
+                .any(|own| own.role.as_deref() == Some("node") && !own.revoked);
+        let owners = Vec::from_iter(
+            tokens
+                .iter()
+                .filter(|token| token.mount)
+                .map(|token| token.user.clone()),
+        );
+        let is_exposed =
+            |token: &&TokenView| token.scope == PASSWORD_SCOPE && (can_forge || owners.contains(&token.user));
+        tokens.extend(self.tokens.iter().filter(is_exposed).cloned());
         let is_open =
             |found: &&InvitationView| found.slot.is_some() && found.state == "open" && is_called(&found.name);
 

@@ -4,6 +4,9 @@
 //! - An upload replaces nothing. If its name is taken, it gets a random suffix.
 //! - Neither a response nor the work before it depends on what the directory contains.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use axum::extract::Request;
 use axum::http::StatusCode;
 use bytes::Bytes;
@@ -30,6 +33,8 @@ pub struct Inbox {
     pub inode: Option<InodeNumber>,
     /// The number of bytes that the link still accepts.
     pub bytes_left: u64,
+    /// The bytes of the link's uploads that are in progress on this node.
+    pub in_flight: Arc<AtomicU64>,
 }
 
 /// A file that has arrived, and has no name yet.
@@ -37,20 +42,27 @@ pub struct Delivery {
     upload: Upload,
     staged: Staged,
     wanted: FilePath,
-    /// The size of the file.
-    pub bytes: u64,
+    meter: Meter,
 }
 
-/// Counts the bytes of an upload, and ends it at the limit.
+/// Counts the bytes of an upload, and ends it when those of all in progress reach the limit.
 struct Meter {
     bytes: u64,
     bytes_max: u64,
+    in_flight: Arc<AtomicU64>,
+}
+
+impl Drop for Meter {
+    fn drop(&mut self) {
+        self.in_flight.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
 }
 
 impl Inspect for Meter {
     async fn inspect(&mut self, chunk: &Bytes) -> Result<(), ApiError> {
-        self.bytes += chunk.len() as u64;
-        (self.bytes <= self.bytes_max)
+        let length = chunk.len() as u64;
+        self.bytes += length;
+        (self.in_flight.fetch_add(length, Ordering::Relaxed) + length <= self.bytes_max)
             .then_some(())
             .ok_or_else(link_is_full)
     }
@@ -115,11 +127,13 @@ impl Gateway {
         if announced_bytes.is_some_and(|bytes| bytes > inbox.bytes_left) {
             return Err(link_is_full());
         }
-        // A stranger must not create the hidden files from which programs read their settings.
-        let name = match name.as_bytes() {
-            [b'.', rest @ ..] => Name::new([b"_", rest].concat())?,
-            _ => name.clone(),
-        };
+        // A stranger must neither create the hidden files from which programs read their settings, nor
+        // control a terminal.
+        let name = name.to_string().replace(char::is_control, "_");
+        let name = Name::new(
+            name.strip_prefix('.')
+                .map_or(name.clone(), |rest| format!("_{rest}")),
+        )?;
         let caller = Caller {
             service: self.0.clone(),
             progress: ClientProgress::of(&head, self.0.node.timeouts),
@@ -144,6 +158,7 @@ impl Gateway {
             let mut meter = Meter {
                 bytes: 0,
                 bytes_max: inbox.bytes_left,
+                in_flight: inbox.in_flight,
             };
             let target = upload.resolve_target().await?;
             let staged = upload.receive(&target, body, &mut meter).await?;
@@ -151,7 +166,7 @@ impl Gateway {
                 upload,
                 staged,
                 wanted: path_in(&inbox.path, name),
-                bytes: meter.bytes,
+                meter,
             })
         };
         receiving.await.map_err(for_visitor)
@@ -159,11 +174,20 @@ impl Gateway {
 }
 
 impl Delivery {
+    /// Returns the size of the file.
+    pub fn bytes(&self) -> u64 {
+        self.meter.bytes
+    }
+
     /// Gives the file a name.
     ///
     /// # Errors
     /// As for [`Gateway::receive_shared`].
-    pub async fn store(self) -> Result<(), ApiError> {
+    pub async fn store(mut self) -> Result<(), ApiError> {
+        // The link has been charged by now.
+        self.meter
+            .in_flight
+            .fetch_sub(std::mem::take(&mut self.meter.bytes), Ordering::Relaxed);
         self.link().await.map_err(for_visitor)
     }
 

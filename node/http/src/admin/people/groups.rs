@@ -16,7 +16,7 @@ use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{display, joined};
 use utoipa_axum::routes;
 
-use super::{begin_addition, id_or_new};
+use super::{begin_addition, end_links_beyond_reach, id_or_new};
 use crate::admin::leader::confirmed_view;
 use crate::admin::tokens::directory;
 use crate::admin::{RequestBody, Routes, parts};
@@ -117,6 +117,7 @@ async fn remove(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Resu
         Ok(())
     })
     .await?;
+    end_links_beyond_reach(&node).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -167,5 +168,6 @@ async fn leave(
         Ok(())
     })
     .await?;
+    end_links_beyond_reach(&node).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -13,6 +13,7 @@ use axum::http::StatusCode;
 use quorumfs_api::errors;
 use quorumfs_api::people::{SavedPeople, SavedUser};
 use quorumfs_metadata::people::{Group, Holding, Password, People, User};
+use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_core::people::{rules, update};
 use quorumfs_node_core::token_text::TokenText;
@@ -24,7 +25,8 @@ use tokio::sync::{Mutex, MutexGuard};
 use utoipa_axum::router::UtoipaMethodRouterExt as _;
 use utoipa_axum::routes;
 
-use super::leader::confirmed_view;
+use super::leader::{call_leader, confirmed_view};
+use super::token_views::live_links;
 use super::tokens::{directory, require_level};
 use super::{RequestBody, blocking, parts, refusal};
 use crate::people::user_view;
@@ -73,6 +75,21 @@ async fn id_or_new(parts: &Components, given: Option<u32>) -> Result<u32, ApiErr
         rules::choose_id(&view.people(), in_use)
     })
     .await?
+}
+
+/// Removes the links of users into folders that they no longer reach. They would work again after a return
+/// to the group.
+async fn end_links_beyond_reach(node: &Node) -> Result<(), ApiError> {
+    let view = confirmed_view(parts(node)?).await?;
+    let people = view.people();
+    for ((issuer, id), link) in blocking(move || live_links(&view)).await?.map_err(refusal)? {
+        if let Some((_, folders)) = people.standing(issuer)
+            && !folders.iter().any(|folder| link.path.starts_with(folder))
+        {
+            call_leader(node, AdminRequest::SetLink(issuer, id, None)).await??;
+        }
+    }
+    Ok(())
 }
 
 /// Returns a user with a new account, and without a password.

@@ -12,7 +12,6 @@ use quorumfs_api::people::{PasswordLink, RemovalQuery, RemovedUser, SavedUser, U
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::people::{Password, People, User};
 use quorumfs_metadata::{Failure, View};
-use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_core::node::Node;
 use quorumfs_node_core::people::{rules, update};
 use quorumfs_node_core::token_text::TokenText;
@@ -23,8 +22,8 @@ use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_proto::Attributes;
 use utoipa_axum::routes;
 
-use super::{begin_addition, id_or_new, new_user};
-use crate::admin::leader::{call_leader, confirmed_view};
+use super::{begin_addition, end_links_beyond_reach, id_or_new, new_user};
+use crate::admin::leader::confirmed_view;
 use crate::admin::provenance::Creator;
 use crate::admin::token_views::{all_tokens, last_use, link_view, live_links};
 use crate::admin::{RequestBody, Routes, Urls, blocking, parts, refusal};
@@ -242,14 +241,11 @@ async fn remove(
         })
     });
     let issuers = BTreeSet::from_iter(handed.iter().map(|((issuer, _), _)| *issuer));
-    // They would work again if the other user joined their folder's group.
-    for ((issuer, id), _) in lost.iter().filter(|((issuer, _), _)| issuers.contains(issuer)) {
-        call_leader(&node, AdminRequest::SetLink(*issuer, *id, None)).await??;
-    }
     update(&parts.context, &|people| {
         rules::remove_user(people, &name, heir.as_deref(), &issuers)
     })
     .await?;
+    end_links_beyond_reach(&node).await?;
     ended.extend(lost.iter().map(|link| link_view(&people, link)));
     Ok(Json(RemovedUser {
         home: display(&joined(&user.home)),
