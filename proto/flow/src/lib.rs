@@ -13,6 +13,7 @@
 mod activity;
 mod address_file;
 mod connect;
+mod joining;
 mod listening;
 mod meter;
 mod pacing;
@@ -28,6 +29,7 @@ mod window;
 pub use activity::Activity;
 pub use address_file::AddressFile;
 pub use connect::{connect, connect_within};
+pub use joining::{COPIED_BYTES_MAX, join_short};
 pub use meter::{LinkMeter, Transfer};
 pub use resolver::{RESOLVER, Resolver};
 pub use socket::{set_option, tcp_info};

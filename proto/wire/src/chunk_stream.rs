@@ -22,7 +22,7 @@ use http_body_util::{BodyExt as _, Limited, StreamBody};
 use parking_lot::Mutex;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
-use quorumfs_flow::LinkMeter;
+use quorumfs_flow::{COPIED_BYTES_MAX, LinkMeter, join_short};
 use quorumfs_proto::chunk_buffer::{BUFFER_BYTES, ChunkBuffer};
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use tonic::body::Body;
@@ -38,10 +38,6 @@ use crate::{GetChunkResponse, PutChunkRequest};
 /// The numbers of the fields `PutChunkRequest.payload` and `GetChunkResponse.payload`.
 const PUT_PAYLOAD_FIELD: u32 = 4;
 const GET_PAYLOAD_FIELD: u32 = 5;
-/// A shorter payload of a response is copied, which costs less than a frame of its own.
-const COPIED_BYTES_MAX: usize = 16 << 10;
-/// A frame takes no further responses once it has this size.
-const JOINED_BYTES_MAX: usize = 32 << 10;
 /// gRPC's prefix of a message: whether it is compressed, and its length.
 const PREFIX_BYTES: usize = 5;
 /// The methods whose responses are streams of chunks.
@@ -154,31 +150,14 @@ pub fn response(responses: ReplyStream<GetChunkResponse>) -> Response<ReplyStrea
             })
         });
     let mut response = Response::new(stream::empty().boxed());
-    let body = Body::new(StreamBody::new(join_short(frames)));
+    let frames = join_short(
+        frames,
+        |frame: &Frame<Bytes>| Some(frame.data_ref()?),
+        |data| Frame::data(data.into()),
+    );
+    let body = Body::new(StreamBody::new(frames));
     detach(response.extensions_mut(), body);
     response
-}
-
-/// Joins short frames that are ready together, as tonic's codec does. Each frame costs both sides a system
-/// call.
-fn join_short(
-    frames: impl Stream<Item = Result<Frame<Bytes>, Status>>,
-) -> impl Stream<Item = Result<Frame<Bytes>, Status>> {
-    let mut frames = Box::pin(frames.peekable());
-    stream::poll_fn(move |context| {
-        let mut joined = Vec::new();
-        while joined.len() < JOINED_BYTES_MAX
-            && let Poll::Ready(Some(Ok(frame))) = frames.as_mut().poll_peek(context)
-            && let Some(data) = frame.data_ref().filter(|data| data.len() <= COPIED_BYTES_MAX)
-        {
-            joined.extend_from_slice(data);
-            let _peeked = frames.poll_next_unpin(context);
-        }
-        if joined.is_empty() {
-            return frames.poll_next_unpin(context);
-        }
-        Poll::Ready(Some(Ok(Frame::data(joined.into()))))
-    })
 }
 
 /// Returns the server layer that sends the body of a [`response`].

@@ -84,8 +84,10 @@ impl Activity {
     /// Returns the arrival of the request that the task of the connection has just read.
     pub(super) fn arrival(&self) -> Arrival {
         let is_first = !self.has_had_request.load(Ordering::Relaxed);
+        let info = quorumfs_flow::tcp_info(&self.descriptor.load(Ordering::Relaxed));
         Arrival {
-            time: SystemTime::now() - since_last_data(self.descriptor.load(Ordering::Relaxed)),
+            time: SystemTime::now()
+                - Duration::from_millis(info.map_or(0, |info| info.tcpi_last_data_recv.into())),
             seen: if is_first { self.began } else { Instant::now() },
         }
     }
@@ -175,25 +177,6 @@ fn unacknowledged_bytes(descriptor: RawFd) -> u64 {
     } else {
         0
     }
-}
-
-/// Returns the time since the kernel has last received data for a socket; zero if the query fails.
-fn since_last_data(descriptor: RawFd) -> Duration {
-    // SAFETY: the structure consists of integers. The call writes at most `length` bytes to it, and the
-    // descriptor is open or invalid, as in `unacknowledged_bytes`.
-    let info = unsafe {
-        let mut info: libc::tcp_info = std::mem::zeroed();
-        let mut length = size_of_val(&info) as libc::socklen_t;
-        libc::getsockopt(
-            descriptor,
-            libc::IPPROTO_TCP,
-            libc::TCP_INFO,
-            (&raw mut info).cast(),
-            &raw mut length,
-        );
-        info
-    };
-    Duration::from_millis(info.tcpi_last_data_recv.into())
 }
 
 /// A stream whose bytes are counted in an [`Activity`].

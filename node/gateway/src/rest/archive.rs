@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use async_stream::try_stream;
@@ -279,7 +278,8 @@ pub(crate) async fn archive_of(
         yield framing.finish()?;
     };
     let stream = stream.inspect_err(|error: &anyhow::Error| tracing::warn!(%error, "an archive was aborted"));
-    Ok((headers, excluded, monitored_body(joined(stream), progress)).into_response())
+    let stream = quorumfs_flow::join_short(stream, |part: &Bytes| Some(part), Bytes::from);
+    Ok((headers, excluded, monitored_body(stream, progress)).into_response())
 }
 
 /// Streams `tops` and the `wanted` entries below them. Directories that may not be listed are counted in
@@ -319,25 +319,6 @@ async fn read_small(access: Access, inode: InodeNumber, memory: Arc<Reservation>
     let content = Content::new(&access, file, &attributes, memory);
     let data = content.read_block(0..attributes.size).await.ok()??;
     Some((attributes, data))
-}
-
-/// Joins the short parts that are ready together, because each part costs a TLS record and a system call.
-fn joined(parts: impl Stream<Item = anyhow::Result<Bytes>>) -> impl Stream<Item = anyhow::Result<Bytes>> {
-    let mut parts = Box::pin(parts.peekable());
-    futures::stream::poll_fn(move |context| {
-        let mut joined = Vec::new();
-        while joined.len() < SMALL_BYTES_MAX
-            && let Poll::Ready(Some(Ok(part))) = parts.as_mut().poll_peek(context)
-            && part.len() < SMALL_BYTES_MAX
-        {
-            joined.extend_from_slice(part);
-            let _peeked = parts.poll_next_unpin(context);
-        }
-        match joined.is_empty() {
-            true => parts.poll_next_unpin(context),
-            false => Poll::Ready(Some(Ok(joined.into()))),
-        }
-    })
 }
 
 fn options_in(query: &str) -> Result<Options, ApiError> {
