@@ -89,11 +89,22 @@ export function Space({ snapshot, onClose }) {
     <div class="row end"><button onClick=${onClose}>Close</button></div></${Dialog}>`;
 }
 
+/**
+ * Saves those of the `values` that differ from the `shown` ones, because others may have changed the rest meanwhile.
+ * @param {'schedule' | 'settings'} kind
+ * @param {Record<string, unknown>} shown
+ * @param {Record<string, unknown>} values
+ */
+async function saveEdits(kind, shown, values) {
+  const present = (await get('/snapshots'))[kind];
+  await put(`/snapshot-${kind}`, Object.fromEntries(Object.entries(values).map(([name, value]) => [name, value === shown[name] ? present[name] : value])));
+}
+
 /** @param {{ schedule: Schedule } & Callbacks} props */
 export function EditSchedule({ schedule, onDone, onClose }) {
   const save = async (/** @type {FormData} */ form) => {
     const [minutes, hours, days] = ['minutes', 'hours', 'days'].map(name => Number(form.get(name)));
-    await put('/snapshot-schedule', { minutes, hours, days, time_zone: form.get('time_zone') || null });
+    await saveEdits('schedule', schedule, { minutes, hours, days, time_zone: form.get('time_zone') || null });
     onDone('The schedule was saved.');
   };
   const count = (/** @type {string} */ label, /** @type {keyof Schedule} */ name) =>
@@ -107,7 +118,7 @@ export function EditSchedule({ schedule, onDone, onClose }) {
 /** @param {{ settings: Settings } & Callbacks} props */
 export function EditSettings({ settings, onDone, onClose }) {
   const save = async (/** @type {FormData} */ form) => {
-    await put('/snapshot-settings', {
+    await saveEdits('settings', settings, {
       lock_days: Number(form.get('lock_days')),
       cap_percent: Number(form.get('cap_percent')) || null,
       mounts_may_delete: form.has('mounts_may_delete'),

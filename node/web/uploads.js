@@ -17,7 +17,8 @@ const ATTEMPTS_MAX = 5;
 const isOutage = error => !(error instanceof ApiError) || [408, 502, 503, 504].includes(error.status);
 /** Returns the paths of the folders that lead to `path`, outermost first. Each ends in a slash. */
 const foldersOf = path => [...path.matchAll(/\//g)].map(({ index }) => path.slice(0, index + 1));
-const secondsOf = file => Math.floor(file.lastModified / 1000);
+/** Chromium reports the year 1601 for the time 0. */
+const secondsOf = file => file.lastModified <= Date.UTC(1601, 0) ? 0 : Math.floor(file.lastModified / 1000);
 
 /**
  * All uploads since the page was loaded. An item is waiting, running, blocked (the name is taken), stranded (its folder is gone), done,
@@ -116,6 +117,8 @@ class Uploads extends EventTarget {
       const gone = !item.link && (error.code === 'no_directory' || !error.status) && await firstMissing(foldersOf(path));
       if (gone) return path === item.path ? { state: 'stranded', gone } : { state: 'waiting' };
       if (error.status === 412 && !item.wasSent) return { state: 'blocked' };
+      // A link does not tell whether the file has arrived, and would store it twice.
+      if (item.link && item.sent === item.file.size && !error.status) return { state: 'failed', problem: 'it is unknown whether the file has arrived' };
       if ((!isOutage(error) && error.status !== 412) || ++item.attempts === ATTEMPTS_MAX) return { state: 'failed', problem: explained(error) };
       this.#pause();
       return { state: 'waiting', wasSent: item.wasSent || item.sent === item.file.size };

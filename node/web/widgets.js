@@ -19,10 +19,17 @@ export function Link({ href, children, ...rest }) {
   return html`<a href=${href} onClick=${follow} ...${rest}>${children}</a>`;
 }
 
+/** What had the focus before the first of a series of dialogs. A dialog that is removed does not return it. */
+let opener;
+
 /** A modal dialog that is open while it is rendered. A busy dialog cannot be closed, because its action cannot be cancelled. */
 export function Dialog({ title, onClose, children, wide, isBusy }) {
   const dialog = useRef();
-  useLayoutEffect(() => { dialog.current.showModal(); }, []);
+  useLayoutEffect(() => {
+    if (!document.activeElement.matches('body, dialog *')) opener = document.activeElement;
+    dialog.current.showModal();
+    return () => setTimeout(() => { if (document.activeElement === document.body) opener?.focus(); });
+  }, []);
   const cancel = event => { if (isBusy) event.preventDefault(); };
   // This handles mousedown rather than click, because a text selection may end outside the dialog.
   const closeOutside = event => { if (event.target === dialog.current && !isBusy) onClose(); };

@@ -154,7 +154,7 @@ pub const DIGESTS: u32 = 40;
 /// There are users and groups, and the uses of tokens and links are recorded (`LogBody::ChangePeople`,
 /// `LogBody::NoteUse`, and the rows `people` and `last_use` of `meta`).
 pub const USERS: u32 = 41;
-/// A download goes on while its file grows (`Query::Unchanged`).
+/// A download goes on while its file grows (`Query::Unchanged`, and layout 4 of `inodes`).
 pub const GROWING_FILES: u32 = 42;
 /// The level of the previous release. A cluster serves nothing below it, and refuses the nodes that lack it.
 pub const OLDEST: u32 = SHARES;

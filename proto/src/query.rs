@@ -139,8 +139,8 @@ pub enum Query {
     /// attributes: [`Reply::Entries`]. From [`crate::level::SUBTREES`] on.
     LookupAll(InodeNumber, Vec<Name>),
     /// Requests whether a range of a file has only data that the file had in an earlier version:
-    /// [`Reply::Unchanged`]. A hole has no version, and counts as changed. From
-    /// [`crate::level::GROWING_FILES`] on.
+    /// [`Reply::Unchanged`]. After an overwrite elsewhere in the file, holes and
+    /// compacted data may count as changed. The version must be from [`crate::level::GROWING_FILES`] on.
     Unchanged {
         /// The file.
         inode: InodeNumber,

@@ -148,8 +148,8 @@ pub enum Command {
     /// Shut out a stolen node or client, and show what is left to check.
     ///
     /// This revokes the machine's certificates, tokens and backup job. A node is also removed, and the CA,
-    /// all S3 keys, all share links and all passwords are replaced. The command shows its plan and asks first. It can be
-    /// interrupted and repeated.
+    /// all S3 keys, all share links and all passwords are replaced. The command shows its plan and asks
+    /// first. It can be interrupted and repeated.
     Stolen(StolenArgs),
     /// Verify a file's replicas on every node, and repair corrupt ones.
     Verify(VerifyArgs),

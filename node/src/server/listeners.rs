@@ -118,7 +118,10 @@ impl Listeners {
 async fn bind(address: SocketAddr, what: &str) -> anyhow::Result<Port> {
     let listener = TcpListener::bind(address)
         .await
-        .with_context(|| format!("cannot listen for {what} on {address}"))?;
+        .with_context(|| match address.port() {
+            1..1024 => format!("cannot listen for {what} on {address}, which needs CAP_NET_BIND_SERVICE"),
+            _ => format!("cannot listen for {what} on {address}"),
+        })?;
     Ok(listener.into())
 }
 

@@ -334,7 +334,9 @@ pub struct Permitted {
     /// That user's home, followed by the team folders.
     pub folders: Vec<String>,
     /// The names of the users by their IDs; only for users, and for tokens that reach all files.
+    #[schema(value_type = BTreeMap<String, String>)]
     pub user_names: BTreeMap<u32, String>,
     /// The same for groups.
+    #[schema(value_type = BTreeMap<String, String>)]
     pub group_names: BTreeMap<u32, String>,
 }

@@ -133,8 +133,10 @@ pub struct SavedPeople {
     /// The groups.
     pub groups: Vec<GroupView>,
     /// The names of the removed users by their IDs, which are not given out again.
+    #[schema(value_type = BTreeMap<String, String>)]
     pub former_users: BTreeMap<u32, String>,
     /// The same for groups.
+    #[schema(value_type = BTreeMap<String, String>)]
     pub former_groups: BTreeMap<u32, String>,
 }
 

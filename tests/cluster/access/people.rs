@@ -266,7 +266,8 @@ fn leaver_gains_nothing_from_old_links_and_open_requests() {
     upload.read_exact(&mut [0; 12]).unwrap();
     node.delete("/users/anna?links_to=ben").expect(&[200]);
     upload.write_all(b"late").unwrap();
-    assert!(std::io::read_to_string(upload).unwrap().contains("HTTP/1.1 403"));
+    let response = std::io::read_to_string(upload).unwrap();
+    assert!(response.contains("HTTP/1.1 403"), "{response}");
     assert_eq!(guest.get(&format!("{link}?file=plan")).text(), "plan\n");
     guest.get(&format!("{link}?file=private")).expect(&[404]);
 }

@@ -222,6 +222,24 @@ fn settings_start_from_what_is_set() {
         desk.browser.wait_text("Tokens restrict nobody here");
 
         desk.open("/?snapshots");
+        desk.browser.click("Change schedule");
+        desk.browser.fill("minutes", "3");
+        let http = desk.cluster.http(1);
+        http.ask(
+            "PUT",
+            "/snapshot-schedule",
+            r#"{"minutes": 0, "hours": 0, "days": 365}"#,
+        )
+        .expect(&[200, 204]);
+        desk.browser.click("Save");
+        desk.browser.wait_text("The schedule was saved");
+        let schedule = &http.get("/snapshots").json::<serde_json::Value>()["schedule"];
+        assert_eq!([&schedule["minutes"], &schedule["days"]], [3, 365]);
+        wait_value(
+            &desk.browser,
+            "document.activeElement.textContent",
+            "Change schedule",
+        );
         desk.browser.click("Lock kept");
         desk.browser.fill("days", "7");
         desk.browser.wait_text("Enter at least 30 days");

@@ -70,6 +70,13 @@ fn complete_uploads_are_stored_in_order_without_their_clients() {
             "{request}"
         );
     }
+    for round in 1..9 {
+        let path = format!("/upload/bucket/{round}");
+        send_and_leave(http.address(), &format!("PUT {path}"), 3 << 20, &vec![0; 3 << 20]);
+        http.delete(&path).expect(&[204]);
+        wait_handled(&cluster, 1, sent + round);
+        http.get(&path).expect(&[404]);
+    }
     send_and_leave(http.address(), "DELETE /upload/bucket/0", 0, b"");
     wait_for("the file is deleted", HANG, || {
         http.get("/download/bucket/0").status == 404
@@ -172,6 +179,16 @@ fn download_survives_appends_but_mixes_no_versions() {
         let archive = download("/archive/camera", &append).unwrap();
         assert!((0..8).any(|block| archive[512 * block..].starts_with(&data)));
     });
+    // Compaction merges the end of the announced range with what is appended.
+    let before = fs::read(&path).unwrap();
+    let compactions =
+        || http.get("/metrics?format=json").json::<Value>()["compaction"]["moved_bytes"].to_string();
+    let compacted = download("/download/camera/today", &|| {
+        let earlier = compactions();
+        (0..200).for_each(|_| append());
+        wait_for("the file is compacted", HANG, || compactions() != earlier);
+    });
+    assert!(compacted.unwrap() == before);
     let changes: [&dyn Fn(&File); 2] = [&|file| file.write_all_at(b"x", 47 << 20).unwrap(), &|file| {
         file.set_len(46 << 20)
             .and_then(|()| file.set_len(50 << 20))

@@ -235,7 +235,7 @@ fn share_link_keeps_type_and_encoding() {
         assert_eq!(cached.header("content-security-policy"), None);
         assert_eq!(
             headers.map(|(name, _)| reply.header(name)),
-            [Some("text/csv"), Some("br"), None]
+            [Some("text/csv; charset=utf-8"), Some("br"), None]
         );
     }
 }

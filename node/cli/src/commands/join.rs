@@ -34,7 +34,8 @@ const VOTES_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// Where to mount the filesystem, if the invitation is for a mount. A user's folders are mounted below it.
+    /// Where to mount the filesystem, if the invitation is for a mount. A user's folders are mounted below
+    /// it.
     #[arg(conflicts_with_all = ["http_port", "s3_port", "zone"])]
     pub directory: Option<String>,
     /// Honour setuid and setgid bits in the mount. Any client that can write to it can then become root on

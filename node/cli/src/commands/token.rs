@@ -126,7 +126,12 @@ fn label(token: &TokenView) -> String {
         Some(role.trim_start().to_string()).filter(|role| !role.is_empty()),
         state.map(String::from),
         (token.upload_bytes_left).map(|bytes| format!("accepts {} more", size(bytes))),
-        (token.last_use.as_deref()).map(|time| format!("used {}", to_minutes(Some(time)))),
+        // Scripts find a token by the end of its line.
+        (token
+            .last_use
+            .as_deref()
+            .filter(|_| std::io::IsTerminal::is_terminal(&std::io::stdout())))
+        .map(|time| format!("used {}", to_minutes(Some(time)))),
     ];
     match notes.iter().flatten().join(", ") {
         notes if notes.is_empty() => token.name.clone(),

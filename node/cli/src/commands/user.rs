@@ -215,8 +215,8 @@ fn require_same_ids(users: &[UserView], groups: &[GroupView]) -> anyhow::Result<
     Ok(())
 }
 
-/// Returns the lines of sysusers.d(5). The users cannot log in to that machine. Samba shares no home of a user whose
-/// home is `/`, the default.
+/// Returns the lines of sysusers.d(5). The users cannot log in to that machine. Samba shares no home of a
+/// user whose home is `/`, the default.
 fn sysusers(users: &[UserView], groups: &[GroupView]) -> String {
     let mut lines = Vec::from_iter(
         groups

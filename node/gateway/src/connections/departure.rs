@@ -2,7 +2,8 @@
 //! connection without reading the response.
 //!
 //! Invariants:
-//! - An upload runs to its end. It fails by itself if its body is incomplete, or if it would undo a later one.
+//! - An upload runs to its end. It fails by itself if its body is incomplete, or if it would undo a later
+//!   one.
 //! - Any other change is cancelled once it has no client and is older than [`GRACE`], because a client that
 //!   has given up may have made later changes through another node.
 

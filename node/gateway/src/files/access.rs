@@ -104,6 +104,7 @@ impl Caller {
         };
         Ok(Access {
             filesystem,
+            level: (node.feature_level)(),
             timeout: node.request_timeout,
             seen: Arc::default(),
             is_building: false,
@@ -118,6 +119,8 @@ impl Caller {
 pub(crate) struct Access {
     pub(crate) caller: Caller,
     filesystem: Arc<Filesystem<Client>>,
+    /// The feature level when the request began.
+    level: u32,
     pub(crate) timeout: Duration,
     seen: Arc<Mutex<Seen>>,
     /// See [`Access::building`].

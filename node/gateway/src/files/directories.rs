@@ -1,4 +1,5 @@
-//! The directories of tokens, users and groups, and the checks that the daemon's own routes need from the gateway.
+//! The directories of tokens, users and groups, and the checks that the daemon's own routes need from the
+//! gateway.
 
 use quorumfs_proto::command::{AttributeChanges, NewKind, Target, XattrMode};
 use quorumfs_proto::permissions::LIST;

@@ -400,7 +400,7 @@ impl Upload {
         }
         if let Some((file, _)) = &linked {
             *last = caller.progress.outliving.as_ref().map(|request| LastUpload {
-                file: file.clone(),
+                file: Some(file.clone()),
                 arrival: request.arrival,
                 stored: Instant::now(),
             });
@@ -428,16 +428,16 @@ impl Upload {
             return Ok(Some(destination));
         };
         let since = last.filter(|last| last.stored > target.resolved);
-        match since.map(|last| &last.file).or(target.replaced.as_ref()) {
-            None => destination.existing = IfExists::Refuse,
-            Some(file) if request.is_abandoned() && is_later(file, last, &request.arrival) => {
+        match since.map_or(target.replaced.as_ref(), |last| last.file.as_ref()) {
+            file if request.is_abandoned() && is_later(file, last, &request.arrival) => {
                 let path = display_names(self.path.names());
                 tracing::info!(
                     path,
-                    "dropped an upload whose client has left, because the file is newer"
+                    "dropped an upload whose client has left, because its path has changed since"
                 );
-                return Err(ErrorCode::ChangedMeanwhile.because("a later version is already stored"));
+                return Err(ErrorCode::ChangedMeanwhile.because("a later request has changed the file"));
             }
+            None => destination.existing = IfExists::Refuse,
             Some(_) if !destination.missing.is_empty() => return Ok(None),
             file => {
                 let condition = unchanged(

@@ -2,7 +2,7 @@
 //!
 //! Such an upload may be delayed, and its client may meanwhile have stored a newer version. The times of the
 //! file tell that. They do not order the uploads of a client that never waits, because one may arrive before
-//! its predecessor is stored. So the node remembers the last upload to each path.
+//! its predecessor is stored. So the node remembers the last upload or deletion of each path.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
@@ -18,7 +18,8 @@ const PATHS_MAX: usize = 4096;
 
 /// An upload that this node has stored.
 pub(super) struct LastUpload {
-    pub(super) file: Attributes,
+    /// `None` for a deletion.
+    pub(super) file: Option<Attributes>,
     pub(super) arrival: Arrival,
     pub(super) stored: Instant,
 }
@@ -39,6 +40,16 @@ impl Default for UploadOrder {
 }
 
 impl UploadOrder {
+    /// Records that a request with this `arrival` has removed `path`.
+    pub(super) async fn note_removal(&self, path: &[Name], arrival: Arrival) {
+        let mut last = self.turn(path).await;
+        *last = Some(LastUpload {
+            file: None,
+            arrival,
+            stored: Instant::now(),
+        });
+    }
+
     /// Waits until no other upload is being linked to `path`. Returns the last that was.
     pub(super) async fn turn(&self, path: &[Name]) -> OwnedMutexGuard<Option<LastUpload>> {
         let new = || Ok::<_, std::convert::Infallible>(Arc::default());
@@ -47,12 +58,14 @@ impl UploadOrder {
     }
 }
 
-/// Whether `file` was stored or written later than an upload with this `arrival`.
-pub(super) fn is_later(file: &Attributes, last: Option<&LastUpload>, arrival: &Arrival) -> bool {
+/// Whether the present state of a path, with `file` or without, is later than an upload with this `arrival`.
+pub(super) fn is_later(file: Option<&Attributes>, last: Option<&LastUpload>, arrival: &Arrival) -> bool {
     let version = |of: &Attributes| (of.inode, of.content_version);
-    match last.filter(|last| version(&last.file) == version(file)) {
+    match last.filter(|last| last.file.as_ref().map(version) == file.map(version)) {
         Some(last) => arrival.is_before(&last.arrival),
         // Clients can set any mtime, and a chmod changes the ctime.
-        None => file.birth_time.max(file.mtime.min(file.ctime)) > Timestamp::from(arrival.time),
+        None => file.is_some_and(|file| {
+            file.birth_time.max(file.mtime.min(file.ctime)) > Timestamp::from(arrival.time)
+        }),
     }
 }

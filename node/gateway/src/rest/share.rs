@@ -1,8 +1,9 @@
 //! The format of share links, and the downloads that they permit. The daemon signs and verifies them.
 //!
-//! A link is `GRANT/PATH` for a file, `GRANT/PATH.tar` for a directory, and `GRANT/` for uploads. `GRANT` is the URL-safe Base64 of
-//! the kind (one byte), the issuer, the expiry time and the ID of the link (eight bytes each, big-endian),
-//! and the signature. A link of release 0.5.0 has no ID, and stays valid until it expires.
+//! A link is `GRANT/PATH` for a file, `GRANT/PATH.tar` for a directory, and `GRANT/` for uploads. `GRANT` is
+//! the URL-safe Base64 of the kind (one byte), the issuer, the expiry time and the ID of the link (eight
+//! bytes each, big-endian), and the signature. A link of release 0.5.0 has no ID, and stays valid until it
+//! expires.
 //!
 //! Invariant: a link delivers only what its issuer may read at that moment.
 

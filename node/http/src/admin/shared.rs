@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use axum::extract::{Request, State};
-use axum::http::header::{SET_COOKIE, WWW_AUTHENTICATE};
+use axum::http::header::{ALLOW, SET_COOKIE, WWW_AUTHENTICATE};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{AppendHeaders, IntoResponse as _, Response};
@@ -193,8 +193,8 @@ fn is_unlocked(head: &Parts, valid: &ValidLink) -> bool {
 
 /// Downloads a shared file, or a shared directory as a tar archive.
 ///
-/// The link is the only credential, apart from its password. A browser gets a page for a directory. Ranges and
-/// conditions work as in `/download/{path}`. Each parameter takes a path below the shared directory.
+/// The link is the only credential, apart from its password. A browser gets a page for a directory. Ranges
+/// and conditions work as in `/download/{path}`. Each parameter takes a path below the shared directory.
 #[utoipa::path(
     method(get, head),
     path = "/shared/{*link}",
@@ -248,7 +248,8 @@ pub(super) async fn download(State(links): State<Arc<Links>>, request: Request) 
         (status = 201, description = "The file is stored on a quorum"),
         (status = 400, description = "The name or a header is invalid"),
         (status = 401, description = "The password is missing or wrong"),
-        (status = 403, description = "The link is invalid or not for uploads, or its directory cannot take the file"),
+        (status = 403, description = "The link is invalid, or its directory cannot take the file"),
+        (status = 405, description = "The link is not for uploads"),
         (status = 410, description = "The link has expired"),
         (status = 413, description = "The file is larger than what the link still accepts"),
         (status = 415, description = "The body is a multipart form"),
@@ -265,7 +266,10 @@ pub(super) async fn upload(
     links.unlock(&head, &valid).await?;
     let ValidLink { rights, link, .. } = valid;
     let (Some(bytes_left), Some(id)) = (link.upload_bytes_left, share.id) else {
-        return Err(ErrorCode::NotPermitted.because("this link accepts no files"));
+        let allowed = HeaderValue::from_static("GET, HEAD");
+        return Err(ErrorCode::MethodNotAllowed
+            .because("this link accepts no files")
+            .header(ALLOW, allowed));
     };
     let [name] = &decode_names(split(&head).1)?[..] else {
         return Err(ErrorCode::InvalidPath.because("append one file name to the link, without a folder"));

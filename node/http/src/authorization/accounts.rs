@@ -118,8 +118,8 @@ impl Authorizer {
         Ok(())
     }
 
-    /// Gives a new password to the user whom `proof` identifies: a login, or the secret of a link for choosing
-    /// a password. Returns a new login.
+    /// Gives a new password to the user whom `proof` identifies: a login, or the secret of a link for
+    /// choosing a password. Returns a new login.
     pub(super) async fn choose_password(
         &self,
         proof: &TokenText,

@@ -1,5 +1,5 @@
-//! `/login`: stores a token in an HttpOnly cookie, which scripts in the browser cannot read. Users get one for
-//! their password, which they also choose here.
+//! `/login`: stores a token in an HttpOnly cookie, which scripts in the browser cannot read. Users get one
+//! for their password, which they also choose here.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -456,7 +456,8 @@ fn rights_of(node: &Arc<Node>, view: &View, id: TokenId, token: &Token) -> Resul
     Ok(Some(rights))
 }
 
-/// Returns the check that the token `id`, which was admitted as `actor`, has lost neither its user nor a group.
+/// Returns the check that the token `id`, which was admitted as `actor`, has lost neither its user nor a
+/// group.
 fn validity(node: &Arc<Node>, epoch: u64, id: TokenId, actor: User) -> Validity {
     let node = node.clone();
     Validity(Arc::new(move || {
@@ -591,8 +592,8 @@ async fn check(
     Ok(next.run(request).await)
 }
 
-/// A Basic challenge makes file managers prompt for a password. Elsewhere it would cause the browser's prompt,
-/// and the dashboard has its own.
+/// A Basic challenge makes file managers prompt for a password. Elsewhere it would cause the browser's
+/// prompt, and the dashboard has its own.
 fn challenge_for(request: &Request) -> HeaderValue {
     HeaderValue::from_static(match request.uri().path().starts_with("/dav") {
         true => r#"Basic realm="QuorumFS: your name and password, or any name and a token", charset="UTF-8""#,

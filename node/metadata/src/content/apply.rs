@@ -112,6 +112,7 @@ pub(crate) fn truncate(transaction: &mut Transaction, inode: InodeNumber, size: 
     if size > old_size {
         return Ok(());
     }
+    note_overwrite(transaction, inode, version)?;
     let cuts = transaction.inode(inode)?.cuts.len();
     if cuts >= step_limit(CUTS_MAX, 2) && transaction.bounded_work() {
         return Err(transaction.too_fragmented(TooFragmented {
@@ -195,7 +196,7 @@ fn put_extents(
     }
     let attributes = transaction.change(inode)?;
     attributes.content_version += 1;
-    let version = attributes.content_version;
+    let (version, old_size) = (attributes.content_version, attributes.size);
     for extent in extents {
         let from = base
             .checked_add(extent.file_offset)
@@ -204,6 +205,9 @@ fn put_extents(
             .checked_add(u64::from(extent.length))
             .filter(|end| *end <= FILE_BYTES_MAX)
             .ok_or(FsError::FileTooLarge)?;
+        if from < old_size {
+            note_overwrite(transaction, inode, version)?;
+        }
         clear_range(transaction, inode, from, to)?;
         let record = ExtentRecord {
             length: extent.length,
@@ -349,7 +353,10 @@ pub(crate) fn allocate(
             }
         }
     };
-    change_content(transaction, inode, if extends { done } else { 0 }, privileges)?;
+    let version = change_content(transaction, inode, if extends { done } else { 0 }, privileges)?;
+    if clears {
+        note_overwrite(transaction, inode, version)?;
+    }
     Ok(OperationResult::Processed { bytes: done - offset })
 }
 
@@ -415,7 +422,11 @@ pub(crate) fn copy_range(
     let length = known_to.min(source_end) - range.offset;
     let copy_end = clear_some(transaction, copy, to_offset, to_offset + length)?;
     let length = copy_end - to_offset;
+    let overwrites = to_offset < transaction.inode(copy)?.attributes.size;
     let version = change_content(transaction, copy, copy_end, privileges)?;
+    if overwrites {
+        note_overwrite(transaction, copy, version)?;
+    }
     let parts = extents
         .into_iter()
         .filter_map(|extent| extent.within(range.offset..range.offset + length));
@@ -468,6 +479,14 @@ fn clear_some(transaction: &mut Transaction, inode: InodeNumber, from: u64, to: 
     }
     cut_extent_across(transaction, inode, from, to)?;
     Ok(free_extents(transaction, inode, from, to)?.unwrap_or(to))
+}
+
+/// Records that the content `version` has changed or removed bytes that the file had.
+fn note_overwrite(transaction: &mut Transaction, inode: InodeNumber, version: u64) -> Result<(), Failure> {
+    if transaction.writer.summary.feature_level >= level::GROWING_FILES {
+        transaction.inode_mut(inode)?.overwritten = version;
+    }
+    Ok(())
 }
 
 /// Records a change to a file's data, and extends the file to at least `size_min` bytes. Returns the new

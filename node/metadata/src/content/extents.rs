@@ -96,11 +96,13 @@ impl View {
     ) -> Result<bool, Failure> {
         /// A range with more extents than this is treated as changed.
         const EXTENTS_MAX: usize = 1 << 16;
+        let record = self.inode(inode)?;
+        if record.overwritten <= version {
+            return Ok(true);
+        }
+        // The overwrite may have been elsewhere. Compaction can only make an extent look newer.
         let mut covered = range.start;
-        for extent in self
-            .extents_within(&self.inode(inode)?, range.clone(), EXTENTS_MAX)?
-            .0
-        {
+        for extent in self.extents_within(&record, range.clone(), EXTENTS_MAX)?.0 {
             let row = self.get::<Extents>(&(inode, extent.file_offset))?;
             if extent.file_offset > covered || row.is_none_or(|row| row.version > version) {
                 return Ok(false);

@@ -111,7 +111,8 @@ impl People {
         all.filter(move |id| !kept.contains(id)).copied()
     }
 
-    /// Returns the IDs with which the permissions of a user's `token` are checked, and the folders it reaches.
+    /// Returns the IDs with which the permissions of a user's `token` are checked, and the folders it
+    /// reaches.
     pub fn standing(&self, token: TokenId) -> Option<(permissions::User, Vec<Vec<Name>>)> {
         let (_, user, holding) = self.holder(token)?;
         let (owner, names, home) = match holding {

@@ -68,6 +68,8 @@ pub(crate) struct InodeRecord {
     pub(crate) removal_cursor: Option<u64>,
     /// The inode's mark: the exclusion from snapshots that it has inherited, which may have ended since.
     pub(crate) exclusion: Option<OmissionKey>,
+    /// The last content version that did more than extend the file; 0 if none has since level 42.
+    pub(crate) overwritten: u64,
 }
 
 /// A truncation whose extents have not been freed yet: those at or above `from` and older than `version` are
@@ -95,6 +97,7 @@ impl InodeRecord {
             quota_directory: InodeNumber(0),
             removal_cursor: None,
             exclusion: None,
+            overwritten: 0,
         }
     }
 

@@ -106,8 +106,9 @@ struct AttributeFields {
     parent: InodeNumber,
 }
 
-/// Layout 3 has the fields of [`InodeRecord`] in order. Layout 2 lacks the exclusion, and is written for
-/// inodes without one. Layout 1 has only the first three fields, and reuses them: a directory stores its
+/// Layout 4 has the fields of [`InodeRecord`] in order, and is written for files that were overwritten.
+/// Layout 3 lacks that version. Layout 2 also lacks the exclusion, and is written for inodes without one.
+/// Layout 1 has only the first three fields, and reuses them: a directory stores its
 /// quota directory as the trim cursor and its removal cursor as a cut, and other inodes store their quota
 /// directory as the parent.
 impl Record for InodeRecord {
@@ -117,6 +118,7 @@ impl Record for InodeRecord {
             let added = (self.quota_directory, self.removal_cursor);
             let fields = (attributes, &self.cuts, self.trim_cursor, added);
             match self.exclusion {
+                mark if self.overwritten > 0 => encode_checked_as(4, &(fields, mark, self.overwritten)),
                 Some(mark) => encode_checked_as(3, &(fields, mark)),
                 None => encode_checked_as(2, &fields),
             }
@@ -143,11 +145,11 @@ impl Record for InodeRecord {
                 }
                 Ok(record)
             }
-            2 | 3 => {
-                let (fields, exclusion) = if version == 3 {
-                    decode_fields(fields).map(|(fields, mark)| (fields, Some(mark)))?
-                } else {
-                    (decode_fields(fields)?, None)
+            2..=4 => {
+                let (fields, exclusion, overwritten) = match version {
+                    2 => (decode_fields(fields)?, None, 0),
+                    3 => decode_fields(fields).map(|(fields, mark)| (fields, Some(mark), 0))?,
+                    _ => decode_fields(fields)?,
                 };
                 let (StoredAttributes(attributes), cuts, trim_cursor, (quota_directory, removal_cursor)) =
                     fields;
@@ -158,6 +160,7 @@ impl Record for InodeRecord {
                     quota_directory,
                     removal_cursor,
                     exclusion,
+                    overwritten,
                 })
             }
             found => Err(DecodeError::UnknownVersion { found }),

@@ -62,10 +62,10 @@ fn assert_layout<R: Record + Debug + PartialEq>(record: &R, level: u32, parts: &
     assert_eq!(&decode::<R>(&row).unwrap(), record);
     row[1] ^= 1;
     assert!(matches!(decode::<R>(&row), Err(DecodeError::Checksum { .. })));
-    let future = codec::encode_checked_as(4, &());
+    let future = codec::encode_checked_as(5, &());
     assert_eq!(
         decode::<R>(&future),
-        Err(DecodeError::UnknownVersion { found: 4 })
+        Err(DecodeError::UnknownVersion { found: 5 })
     );
 }
 
@@ -87,6 +87,16 @@ fn inode_rows_keep_their_released_bytes() {
         &[&[1], &sample(FileKind::File, 33).1, &[1, 30, 31, 32]],
     );
     assert_layout(&file, level::RECORDS, &[&[2], &bytes, &[1, 30, 31, 32, 33, 0]]);
+
+    let overwritten = InodeRecord {
+        overwritten: 17,
+        ..file.clone()
+    };
+    assert_layout(
+        &overwritten,
+        level::GROWING_FILES,
+        &[&[4], &bytes, &[1, 30, 31, 32, 33, 0, 0, 17]],
+    );
 
     let (attributes, bytes) = sample(FileKind::Directory, 20);
     let directory = InodeRecord {

@@ -1,4 +1,5 @@
-//! The cluster's side of `top`: its status, and the busiest mounts, tokens, HTTP clients and kinds of operations.
+//! The cluster's side of `top`: its status, and the busiest mounts, tokens, HTTP clients and kinds of
+//! operations.
 //!
 //! Mounts describe themselves, so no text of theirs is printed with its control characters.
 

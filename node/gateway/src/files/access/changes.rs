@@ -10,8 +10,9 @@ use futures::FutureExt as _;
 use quorumfs_client::{Client, without_time_limit};
 use quorumfs_fs::interrupt::interruptible;
 use quorumfs_fs::{Destination, Detached, Handle, NewFile, Transfer, WritePosition};
-use quorumfs_proto::command::{IfExists, NewInode, NewKind, Privileges, Target, XattrMode};
+use quorumfs_proto::command::{Condition, IfExists, NewInode, NewKind, Privileges, Target, XattrMode};
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
+use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotAction, SnapshotKind, UnfinishedMount};
@@ -88,12 +89,29 @@ impl Access {
 
     /// Applies `operations` atomically, as one command. For a user, a tree is emptied before that.
     pub(crate) async fn apply(&self, mut operations: Vec<Operation>) -> Result<Outcome, CallError> {
-        if !self.caller.rights.is_restricted() {
-            return self.apply_unchecked(operations).await;
+        let removed = operations.iter().find_map(|operation| match operation {
+            Operation::Require(Condition::Unlocked {
+                path,
+                change: PathUse::Removes,
+                ..
+            }) => Some(path.clone()),
+            _ => None,
+        });
+        let outcome = if self.caller.rights.is_restricted() {
+            let replaced = Box::pin(self.dismantle(&mut operations, None)).await?;
+            let outcome = Box::pin(self.apply_decided(&operations)).await?;
+            self.discard(replaced).await;
+            outcome
+        } else {
+            self.apply_unchecked(operations).await?
+        };
+        if let Some((path, request)) = removed.zip(self.caller.progress.outliving.as_ref()) {
+            self.caller
+                .service
+                .upload_order
+                .note_removal(&path, request.arrival)
+                .await;
         }
-        let replaced = Box::pin(self.dismantle(&mut operations, None)).await?;
-        let outcome = Box::pin(self.apply_decided(&operations)).await?;
-        self.discard(replaced).await;
         Ok(outcome)
     }
 

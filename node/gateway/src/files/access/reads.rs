@@ -377,7 +377,7 @@ impl Access {
     ) -> Result<Bytes, CallError> {
         let (handle, length) = (file.handle, (range.end - range.start) as u32);
         let progress = self.filesystem.cluster().read_progress();
-        let may_differ = (self.caller.service.node.feature_level)() >= level::GROWING_FILES;
+        let may_differ = self.level >= level::GROWING_FILES;
         let versions = version..=if may_differ { u64::MAX } else { version };
         let reading = self.call_while(progress, |filesystem| async move {
             filesystem

@@ -146,7 +146,8 @@ async fn join(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Takes a user out of a group. That ends the user's access to the team folder, also through mounts and links.
+/// Takes a user out of a group. That ends the user's access to the team folder, also through mounts and
+/// links.
 #[utoipa::path(
     delete,
     path = "/groups/{name}/members/{user}",

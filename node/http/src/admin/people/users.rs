@@ -140,7 +140,8 @@ fn require_own_home(people: &People, user: &User, home: &Attributes) -> Result<(
         )))
 }
 
-/// Ends the password of the user `name`, and returns the link for choosing the next, which begins with `site`.
+/// Ends the password of the user `name`, and returns the link for choosing the next, which begins with
+/// `site`.
 async fn issue_link(
     node: &Node,
     authorizer: &Authorizer,
