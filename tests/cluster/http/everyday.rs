@@ -72,7 +72,15 @@ fn complete_uploads_are_stored_in_order_without_their_clients() {
     }
     for round in 1..9 {
         let path = format!("/upload/bucket/{round}");
-        send_and_leave(http.address(), &format!("PUT {path}"), 3 << 20, &vec![0; 3 << 20]);
+        let mut upload = TcpStream::connect(http.address()).unwrap();
+        let head = format!("PUT {path} HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\n");
+        write!(upload, "{head}Content-Length: {}\r\n\r\n", 3 << 20).unwrap();
+        // Only the node's reply proves that this request has arrived before the next, on another connection.
+        upload
+            .read_exact(&mut [0; "HTTP/1.1 100 Continue\r\n\r\n".len()])
+            .unwrap();
+        upload.write_all(&vec![0; 3 << 20]).unwrap();
+        drop(upload);
         http.delete(&path).expect(&[204]);
         wait_handled(&cluster, 1, sent + round);
         http.get(&path).expect(&[404]);

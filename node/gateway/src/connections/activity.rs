@@ -18,7 +18,6 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::departure::Arrival;
 use super::socket_buffers::{ReceiveBuffer, SustainedWindow};
 
 /// The client to which limits apply: an IPv4 address, or the /64 network of an IPv6 address, which usually
@@ -38,6 +37,29 @@ impl From<IpAddr> for ClientAddress {
 
 /// The value of [`Activity::descriptor`] after the connection was closed.
 const CLOSED: RawFd = -1;
+
+/// The kernel's times of arrival are too coarse to order requests that are closer together.
+const TIME_ERROR_MAX: Duration = Duration::from_millis(50);
+
+/// When a request has reached this machine, which is long before the node reads it if the node was paused.
+#[derive(Clone, Copy, Debug)]
+pub struct Arrival {
+    /// The time on the clock.
+    pub time: SystemTime,
+    /// When its connection was accepted, or when it was read if it is not the first on that.
+    seen: Instant,
+}
+
+impl Arrival {
+    /// Whether this request was sent before `other`.
+    pub fn is_before(&self, other: &Arrival) -> bool {
+        match other.time.duration_since(self.time) {
+            Ok(lead) if lead > TIME_ERROR_MAX => true,
+            Err(lag) if lag.duration() > TIME_ERROR_MAX => false,
+            _ => self.seen < other.seen,
+        }
+    }
+}
 
 /// The activity of one connection. Times are in milliseconds since it began.
 #[derive(Debug)]
@@ -90,6 +112,13 @@ impl Activity {
                 - Duration::from_millis(info.map_or(0, |info| info.tcpi_last_data_recv.into())),
             seen: if is_first { self.began } else { Instant::now() },
         }
+    }
+
+    /// Whether the client has closed the connection, which its task may not have noticed yet.
+    pub(super) fn is_closed(&self) -> bool {
+        const TCP_ESTABLISHED: u8 = 1;
+        let info = quorumfs_flow::tcp_info(&self.descriptor.load(Ordering::Relaxed));
+        info.is_none_or(|info| info.tcpi_state != TCP_ESTABLISHED)
     }
 
     /// Notes the start of a request; it ends when the guard is dropped.

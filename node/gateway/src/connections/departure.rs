@@ -8,38 +8,17 @@
 //!   has given up may have made later changes through another node.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::activity::{Activity, Arrival};
+
 const GRACE: Duration = Duration::from_secs(2);
-/// The kernel's times of arrival are too coarse to order requests that are closer together.
-const TIME_ERROR_MAX: Duration = Duration::from_millis(50);
-
-/// When a request has reached this machine, which is long before the node reads it if the node was paused.
-#[derive(Clone, Copy, Debug)]
-pub struct Arrival {
-    /// The time on the clock.
-    pub time: SystemTime,
-    /// When its connection was accepted, or when it was read if it is not the first on that.
-    pub(super) seen: Instant,
-}
-
-impl Arrival {
-    /// Whether this request was sent before `other`.
-    pub fn is_before(&self, other: &Arrival) -> bool {
-        match other.time.duration_since(self.time) {
-            Ok(lead) if lead > TIME_ERROR_MAX => true,
-            Err(lag) if lag.duration() > TIME_ERROR_MAX => false,
-            _ => self.seen < other.seen,
-        }
-    }
-}
 
 /// The request extension of a request that outlives its client.
 #[derive(Clone, Debug)]
@@ -47,12 +26,13 @@ pub struct Outliving {
     /// When the request has arrived.
     pub arrival: Arrival,
     departure: CancellationToken,
+    connection: Arc<Activity>,
 }
 
 impl Outliving {
     /// Whether nobody waits for the response.
     pub fn is_abandoned(&self) -> bool {
-        self.departure.is_cancelled()
+        self.departure.is_cancelled() || self.connection.is_closed()
     }
 }
 
@@ -76,12 +56,17 @@ pub(super) fn is_upload(head: &Parts, prefixes: &[&str]) -> bool {
 pub(super) fn outlive<Handling: Future<Output = Response> + Send + 'static>(
     mut head: Parts,
     (arrival, is_upload): (Arrival, bool),
+    connection: Arc<Activity>,
     permit: OwnedSemaphorePermit,
     handle: impl FnOnce(Parts) -> Handling,
 ) -> impl Future<Output = Response> + Send + 'static {
     let departure = CancellationToken::new();
     let presence = departure.clone().drop_guard();
-    let outliving = Arc::new(Outliving { arrival, departure });
+    let outliving = Arc::new(Outliving {
+        arrival,
+        departure,
+        connection,
+    });
     head.extensions.insert(outliving.clone());
     let handling = handle(head);
     let task = quorumfs_runtime::spawn(async move {

@@ -22,8 +22,8 @@ mod socket_buffers;
 mod tests;
 mod tls;
 
-pub use activity::{Activity, ClientAddress};
-pub use departure::{Arrival, Outliving};
+pub use activity::{Activity, Arrival, ClientAddress};
+pub use departure::Outliving;
 pub use isolated::serve_isolated;
 pub use progress::{ClientProgress, ClientTimeouts, Requester, monitored_body};
 pub use public_certificate::PublicCertificate;
@@ -245,10 +245,11 @@ async fn serve_stream(
                 .is_some()
                 .then(|| (activity.arrival(), departure::is_upload(&head, upload_prefixes)));
             let (guard, router, activity) = (activity.request(), router.clone(), Arc::clone(&activity));
+            let connection = Arc::clone(&activity);
             let handle = move |head| respond(head, body, router, (activity, guard), timeouts);
             let responding = match (permit.and_then(Result::ok), arrival) {
                 (Some(permit), Some(arrival)) => {
-                    departure::outlive(head, arrival, permit, handle).left_future()
+                    departure::outlive(head, arrival, connection, permit, handle).left_future()
                 }
                 _ => handle(head).right_future(),
             };

@@ -437,7 +437,7 @@ fn rights_of(node: &Arc<Node>, view: &View, id: TokenId, token: &Token) -> Resul
                 uid: actor.uid,
                 gid: actor.gid,
             }),
-            validity: Some(validity(node, people.epoch, id, actor.clone())),
+            validity: Some(validity(node, people.epoch, (id, user.account), actor.clone())),
             actor: Actor::User(actor),
             horizon: Some(account.created),
             ..rights
@@ -456,17 +456,22 @@ fn rights_of(node: &Arc<Node>, view: &View, id: TokenId, token: &Token) -> Resul
     Ok(Some(rights))
 }
 
-/// Returns the check that the token `id`, which was admitted as `actor`, has lost neither its user nor a
-/// group.
-fn validity(node: &Arc<Node>, epoch: u64, id: TokenId, actor: User) -> Validity {
+/// Returns the check that the token `id`, which was admitted as `actor`, still belongs to the user with this
+/// `account`, and has lost no group. A removed user's tokens live on if their links are handed over.
+fn validity(node: &Arc<Node>, epoch: u64, (id, account): (TokenId, TokenId), actor: User) -> Validity {
     let node = node.clone();
     Validity(Arc::new(move || {
         let people = node
             .parts()
             .map(|parts| parts.context.view().people())
             .unwrap_or_default();
+        let is_same_user = || {
+            people
+                .holder(id)
+                .is_some_and(|(_, user, _)| user.account == account)
+        };
         let has_all = |(now, _): (User, _)| actor.groups.iter().all(|gid| now.groups.contains(gid));
-        people.epoch == epoch || people.standing(id).is_some_and(has_all)
+        people.epoch == epoch || (is_same_user() && people.standing(id).is_some_and(has_all))
     }))
 }
 

@@ -232,3 +232,18 @@ fn plaintext_node_serves_no_other_local_user() {
     let said = shell(&cluster.script_in(&sandbox.path(""), &script));
     assert!(said.contains("serves only root and its own user"), "{said}");
 }
+
+#[test]
+fn append_ends_capabilities_before_it_returns() {
+    let sandbox = Sandbox::light("append-capability");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    // Each round's append may be deferred, because the mount has just written the file.
+    let script = "for round in 1 2 3 4 5; do
+        echo program >$round; chmod 777 $round
+        setfattr -n security.capability -v 0x0100000200200000000000000000000000000000 $round
+        getfattr -n security.capability $round >/dev/null
+        setpriv --reuid 1000 --regid 1000 --clear-groups sh -c \"echo more >>$round\"
+        fails 'No such attribute' getfattr -n security.capability $round
+    done";
+    administer(&cluster, &cluster.mount_by_default(), script);
+}
