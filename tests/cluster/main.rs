@@ -9,6 +9,7 @@ mod access {
     mod certificates;
     mod confined_mounts;
     mod confinement;
+    mod logins;
     mod people;
     mod permissions;
     mod theft;

@@ -15,10 +15,8 @@ use time::{Duration, OffsetDateTime};
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
-use super::material::{certificates_in, sections_of};
+use super::material::{ANY_NODE, certificates_in, sections_of};
 
-/// A name in the certificate of every node, because nginx verifies all upstream servers against one name.
-pub(super) const ANY_NODE: &str = "node.quorumfs.invalid";
 /// The default validity period of a certificate.
 pub const CERTIFICATE_DAYS: u32 = 3650;
 /// Apple's systems reject a server certificate that lasts longer.

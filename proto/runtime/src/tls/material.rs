@@ -264,6 +264,9 @@ pub fn key_of(certificate: &CertificateDer<'_>) -> Option<Fingerprint> {
     ))
 }
 
+/// A name in the certificate of every node, because nginx verifies all upstream servers against one name.
+pub(super) const ANY_NODE: &str = "node.quorumfs.invalid";
+
 /// The facts about a certificate on which its renewal and its acceptance depend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CertificateFacts {
@@ -294,7 +297,7 @@ impl CertificateFacts {
         });
         let mut extensions = parsed.iter_extensions();
         let names = parsed.subject_alternative_name().ok().flatten();
-        let common = x509_parser::extensions::GeneralName::DNSName(super::issue::ANY_NODE);
+        let common = x509_parser::extensions::GeneralName::DNSName(ANY_NODE);
         Some(CertificateFacts {
             key: key_of(certificate)?,
             issuer: issuer.map(|ca| fingerprint(ca)),

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::posix::as_member;
 use super::{Operation, Outcome};
-use crate::access::people::Credential;
+use crate::access::logins::Credential;
 use crate::s3::access::{create_token, keys_of, text};
 use crate::s3::multipart;
 

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::over_http::Client;
 use super::{USERS, administer, judge, pick, seeds};
-use crate::access::people::{Credential, add_user, set_password};
+use crate::access::logins::{Credential, add_user, set_password};
 
 /// The groups whose IDs the random trees use.
 const GROUPS: [(&str, u32); 2] = [("red", 2100), ("blue", 2200)];
