@@ -19,7 +19,7 @@
 //!   ([`crate::state::drain_limit`]).
 //! - The cached state of an inode, if there is any, is its state in the cluster with all entries applied.
 //! - After a crash, a prefix of the entries has taken effect. If the queue was saved on the local disk
-//!   ([`saving`]), the next mount commits the rest ([`replay`]).
+//!   ([`saving`]), the next mount commits the rest ([`crate::filesystem::replay`]).
 //! - No entry is dropped. If the disks are full, the queue waits. If the cluster rejects an entry, which
 //!   requires an eviction, its data is saved and later entries destroy nothing ([`rejection`]).
 
