@@ -23,6 +23,7 @@
 //! until their segment is sealed.
 
 mod direct;
+mod elevator;
 mod error;
 mod fault;
 mod index;

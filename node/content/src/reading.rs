@@ -12,6 +12,7 @@ use quorumfs_proto::{ChunkId, ChunkRange, Sha256};
 use quorumfs_runtime::file_reads::{Source, read_from};
 
 use super::direct;
+use super::elevator::{Position, Turn};
 use super::error::ContentError;
 use super::places::RecordLocation;
 use super::record::{Layout, RecordHeader};
@@ -44,6 +45,10 @@ impl Record<'_> {
         self.verified(self.read_header(source, file)?, blocks, payload.into())
     }
 
+    pub fn position(self) -> Position {
+        (self.segment.sequence, self.layout.position)
+    }
+
     /// Whether a read of `length` bytes should bypass the page cache, as the write of the record did.
     pub fn suits_direct_read(self, length: u32) -> bool {
         self.layout.length == CHUNK_BYTES_MAX && length > CHUNK_BYTES_MAX / 2
@@ -55,7 +60,7 @@ impl Record<'_> {
         self,
         offset: u32,
         length: u32,
-        turn: impl Sized,
+        turn: Turn<'_>,
     ) -> Result<Option<Blocks>, ContentError> {
         let blocks = self.blocks_of(offset, length)?;
         let (head, payload) = match direct::read_record(&self.segment.path, self.layout) {

@@ -21,6 +21,7 @@ use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Sha256};
 use quorumfs_runtime::directories::create_private_dirs;
 use quorumfs_runtime::file_reads::{Source, start_reading};
 
+use super::elevator::Elevator;
 use super::error::{ContentError, Stopped, cannot};
 use super::fault::Fault;
 use super::index::Index;
@@ -119,8 +120,7 @@ pub struct ContentStore {
     /// See [`ContentStore::take_torn`].
     torn: Mutex<Vec<ChunkId>>,
     files: Cache<u32, Arc<File>>,
-    /// Held while a long read is handed to the disk. Interleaved with others, it would make a hard disk seek.
-    long_reads: Mutex<()>,
+    long_reads: Elevator,
     io_thread: IoThread,
 }
 
@@ -262,7 +262,7 @@ impl ContentStore {
             reclaim: Mutex::new(()),
             torn: Mutex::new(Vec::from_iter(torn.into_iter().map(|(id, _)| id))),
             files: Cache::new(crate::options::open_files_max()),
-            long_reads: Mutex::new(()),
+            long_reads: Elevator::default(),
             io_thread,
         };
         if !is_read_only {
@@ -562,7 +562,7 @@ impl ContentStore {
         if !record.suits_direct_read(length) {
             return Ok(None);
         }
-        record.read_directly(offset, length, self.long_reads.lock())
+        record.read_directly(offset, length, self.long_reads.wait(record.position()))
     }
 
     /// Returns the file of `record`, after the disk has begun to read a range of it.
@@ -573,7 +573,8 @@ impl ContentStore {
         // of them with one request to the disk.
         if layout.length >= PAGE_ALIGNED_FROM_BYTES {
             let at = |offset: u32| layout.payload_at() + u64::from(offset.min(layout.length));
-            let _in_order = (length >= PAGE_ALIGNED_FROM_BYTES).then(|| self.long_reads.lock());
+            let _in_order =
+                (length >= PAGE_ALIGNED_FROM_BYTES).then(|| self.long_reads.wait(record.position()));
             start_reading(&file, layout.position..layout.payload_at());
             start_reading(&file, at(offset)..at(offset.saturating_add(length)));
         }
