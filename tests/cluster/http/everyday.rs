@@ -43,7 +43,7 @@ fn wait_handled(cluster: &Cluster<'_>, slot: usize, count: u64) {
 #[test]
 fn complete_uploads_are_stored_in_order_without_their_clients() {
     let sandbox = Sandbox::light("left-early");
-    let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
+    let cluster = Cluster::builder(&sandbox).nodes(1).for_faults().s3().start();
     let (http, mut random) = (cluster.http(1), Random::announced());
     http.ask("MKCOL", "/dav/bucket", "").expect(&[201]);
     let ways = [
@@ -61,6 +61,17 @@ fn complete_uploads_are_stored_in_order_without_their_clients() {
             data = random.bytes(length);
             send_and_leave(address, &request, length, &data);
             sent += 1;
+        }
+        if round % 3 == 1 {
+            // The rest of the larger upload arrives only when the node goes on, long after the smaller one.
+            cluster.signal(1, Signal::SIGSTOP);
+            for length in [400_000, 100] {
+                data = random.bytes(length);
+                send_and_leave(address, &request, length, &data);
+                sent += 1;
+            }
+            std::thread::sleep(Duration::from_millis(300));
+            cluster.signal(1, Signal::SIGCONT);
         }
         send_and_leave(address, &request, 100, b"cut");
         sent += 1;

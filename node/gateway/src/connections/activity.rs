@@ -213,6 +213,7 @@ fn unacknowledged_bytes(descriptor: RawFd) -> u64 {
 pub struct Metered {
     stream: TcpStream,
     activity: Arc<Activity>,
+    buffer: ReceiveBuffer,
     window: Option<SustainedWindow>,
 }
 
@@ -220,11 +221,11 @@ impl Metered {
     /// Wraps `stream`; its bytes are counted in `activity`.
     pub fn new(stream: TcpStream, activity: Arc<Activity>, buffer: ReceiveBuffer) -> Metered {
         activity.descriptor.store(stream.as_raw_fd(), Ordering::Relaxed);
-        let window = (buffer == ReceiveBuffer::Sustained).then(|| SustainedWindow::new(&stream));
         Metered {
             stream,
             activity,
-            window,
+            buffer,
+            window: None,
         }
     }
 
@@ -249,14 +250,16 @@ impl AsyncRead for Metered {
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
         if buffer.filled().len() > before {
-            let Metered {
-                stream,
-                activity,
-                window,
-            } = &mut *self;
-            activity.note_progress();
-            if let Some(window) = window {
-                window.note_read(stream, buffer.filled().len() - before);
+            let this = &mut *self;
+            this.activity.note_progress();
+            // A larger window lets more data in, so a request that had waited would seem to arrive only now.
+            if this.buffer == ReceiveBuffer::Sustained
+                && this.activity.has_had_request.load(Ordering::Relaxed)
+            {
+                let window = this
+                    .window
+                    .get_or_insert_with(|| SustainedWindow::new(&this.stream));
+                window.note_read(&this.stream, buffer.filled().len() - before);
             }
         }
         polled
