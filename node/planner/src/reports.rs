@@ -38,6 +38,8 @@ pub struct NodeSpace {
     pub has_lost_disk: bool,
     /// Whether later figures will include such a disk, because it is opening or has just been opened.
     pub awaits_disk: bool,
+    /// Whether the node can make space for the log by moving chunks from its home disk to another.
+    pub can_relieve_home: bool,
 }
 
 impl NodeSpace {

@@ -171,6 +171,8 @@ fn lone_node_waits_for_its_disk() {
     assert_eq!(scrubbed(), 0, "a scrub pass would omit the disk");
     assert!(!reading.is_finished() && !writing.is_finished());
 
+    // Only the reserve is left, so the write must also wait until chunks have made space for the log.
+    posix::fill_disk(&sandbox.path("home-1/ballast"), 16 << 20);
     drop(slow);
     reading.join().expect("the reads succeed");
     writing.join().expect("the write waits for the disk");

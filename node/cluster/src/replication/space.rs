@@ -276,6 +276,13 @@ impl SpaceMonitor {
         self.view().present.nodes.values().any(|space| space.awaits_disk)
     }
 
+    /// Whether some reporting member is about to make space for its log on its full home disk.
+    pub fn awaits_relief(&self) -> bool {
+        let view = self.view();
+        let mut nodes = view.present.nodes.values();
+        nodes.any(|space| !space.has_log_space && space.can_relieve_home)
+    }
+
     /// Returns why writes fail with ENOSPC or wait for a disk, if they do.
     pub fn why_full(&self) -> Option<&'static str> {
         (!self.quorum_has_space()).then(|| {
@@ -416,6 +423,7 @@ impl SpaceMonitor {
             has_metadata_reserve: self.context.consensus.has_metadata_reserve(),
             has_lost_disk: omits_disk(space.capacity_bytes, &disks),
             awaits_disk: awaits_disk(space.capacity_bytes, &disks),
+            can_relieve_home: can_relieve_home(&disks),
             ..measured
         };
         if before.has_space() && !now.has_space() {
@@ -518,6 +526,7 @@ impl SpaceMonitor {
             has_metadata_reserve: status.has_metadata_reserve,
             has_lost_disk: omits_disk(status.capacity_bytes, &disks),
             awaits_disk: awaits_disk(status.capacity_bytes, &disks),
+            can_relieve_home: can_relieve_home(&disks),
         };
         if node == self.context.consensus.id() {
             return Ok((status, space));
@@ -698,6 +707,14 @@ fn awaits_disk(capacity_bytes: u64, disks: &[DiskStatus]) -> bool {
     let active = disks.iter().filter(|disk| disk.state == DiskState::Active);
     let active_bytes = active.fold(0_u64, |sum, disk| sum.saturating_add(disk.capacity_bytes));
     active_bytes > capacity_bytes || disks.iter().any(|disk| disk.state == DiskState::Opening)
+}
+
+/// Whether the home disk among a node's `disks` has chunks, and another disk has space for them.
+fn can_relieve_home(disks: &[DiskStatus]) -> bool {
+    disks.iter().any(|disk| disk.is_home && disk.used_bytes > 0)
+        && disks
+            .iter()
+            .any(|disk| !disk.is_home && disk.free_bytes >= RESUME_BYTES)
 }
 
 /// Returns the bytes that new data leaves free on a disk of `capacity_bytes`.

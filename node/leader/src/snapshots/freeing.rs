@@ -218,7 +218,7 @@ impl SnapshotKeeper {
         Ok(is_unreleased && OVERDUE.contains(&since.elapsed()))
     }
 
-    /// Whether deleted data or failed writes may be about to return space.
+    /// Whether deleted data, failed writes or a move between disks may be about to return space.
     fn is_space_returning(&self, rounds: &mut Rounds) -> anyhow::Result<bool> {
         let view = self.context.view();
         let state = (view.freeing(view.index())?, view.inode_count());
@@ -237,7 +237,8 @@ impl SnapshotKeeper {
         Ok(may_compact
             || changed_at.elapsed() < patience
             || view.has_reclaimable()?
-            || self.sweeper.is_freeing())
+            || self.sweeper.is_freeing()
+            || self.space.awaits_relief())
     }
 
     async fn select_for_space(&self, ages: Ages) -> anyhow::Result<Selection> {
