@@ -69,6 +69,8 @@ pub struct Space {
     pub available_bytes: u64,
     /// Space that the store would use for data: the free space less the reserve, plus unused preallocations.
     pub space_bytes: u64,
+    /// The part of the reserve that is in use, and must be freed before `space_bytes` grows.
+    pub lacking_bytes: u64,
 }
 
 /// Where a record comes from.
@@ -381,6 +383,7 @@ impl SegmentWriter {
             capacity_bytes,
             available_bytes: disk.available_bytes,
             space_bytes: disk.available_bytes.saturating_sub(reserve.after_writes) + preallocated,
+            lacking_bytes: reserve.after_writes.saturating_sub(disk.available_bytes),
         })
     }
 

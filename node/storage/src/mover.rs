@@ -124,7 +124,8 @@ impl Mover {
         if elsewhere == 0 {
             return;
         }
-        let mut wanted_bytes = (headroom_bytes - free_bytes).min(elsewhere);
+        let lacking_bytes = home.observed.lock().space.lacking_bytes;
+        let mut wanted_bytes = (headroom_bytes - free_bytes + lacking_bytes).min(elsewhere);
         for length_min in [SMALL_BYTES, 0] {
             match self.move_out(home, length_min, wanted_bytes).await {
                 Ok(bytes) => wanted_bytes = wanted_bytes.saturating_sub(bytes),

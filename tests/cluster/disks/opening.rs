@@ -164,6 +164,8 @@ fn lone_node_waits_for_its_disk() {
     let script = format!("dd if=/dev/urandom of='{large}' bs=1M count={HOME_MIB} conv=fsync status=none");
     let writing = thread::spawn(move || shell(&script));
     cluster.wait_status(1, "Writes wait for their space");
+    // Other software takes part of the reserve, so the write must also wait until chunks have left this disk.
+    posix::fill_disk(&sandbox.path("home-1/ballast"), 16 << 20);
     // This outlasts the time after which a silent disk has failed.
     for _ in 0..3 {
         assert_unknown(&cluster, &[1], &weights);
@@ -171,8 +173,6 @@ fn lone_node_waits_for_its_disk() {
     assert_eq!(scrubbed(), 0, "a scrub pass would omit the disk");
     assert!(!reading.is_finished() && !writing.is_finished());
 
-    // Only the reserve is left, so the write must also wait until chunks have made space for the log.
-    posix::fill_disk(&sandbox.path("home-1/ballast"), 16 << 20);
     drop(slow);
     reading.join().expect("the reads succeed");
     writing.join().expect("the write waits for the disk");
