@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorumfs_api::metrics::REST_DESCRIPTION;
-use quorumfs_client::{Client, ClientOptions};
+use quorumfs_client::{Client, ClientOptions, ConnectError};
 use quorumfs_fs::Filesystem;
 use tokio::sync::watch;
 use tracing::info;
@@ -67,9 +67,15 @@ async fn open_client(
     let connected = match Client::connect(options).await {
         Ok(connected) => connected,
         Err(error) => {
-            client.send_replace(ClientHandle::Connecting {
-                reason: error.to_string(),
-            });
+            let reason = match error {
+                // Its text has the transport errors of each node, which mean nothing to an HTTP client.
+                ConnectError::NoLeader { .. } => {
+                    "this node has found no leader since it started; a majority of the voters must be running"
+                        .to_string()
+                }
+                error => error.to_string(),
+            };
+            client.send_replace(ClientHandle::Connecting { reason });
             return Ok(Step::Rest(RETRY_INTERVAL));
         }
     };
