@@ -66,13 +66,7 @@ fn fill(sandbox: &Sandbox, nodes: usize) -> (Cluster<'_>, Vec<SeededFile>, Vec<u
     }
     let cluster = builder.start();
     cluster.wait_feature_level();
-    let files = upload(
-        &cluster,
-        1,
-        "films",
-        [200_000; 8].into_iter(),
-        &mut Random::seeded(1),
-    );
+    let files = upload_to_added_disks(&cluster);
     cluster.http(1).post("/upload/note", "hello").expect(&[201]);
     // A weight that followed the open disks would now shrink at once.
     cluster
@@ -84,6 +78,23 @@ fn fill(sandbox: &Sandbox, nodes: usize) -> (Cluster<'_>, Vec<SeededFile>, Vec<u
     assert!(weights.iter().all(|bytes| *bytes > 1 << 30), "{weights:?}");
     cluster.kill_all();
     (cluster, files, weights)
+}
+
+/// Returns files of which each added disk has at least half. That may take several attempts, because the data
+/// directory takes the chunks while a busy machine allocates the first segment of a disk.
+fn upload_to_added_disks(cluster: &Cluster) -> Vec<SeededFile> {
+    let stored = |slot| number(&ask(cluster, slot, "/disks")["disks"][1], "stored_bytes");
+    let (mut random, mut files) = (Random::seeded(1), Vec::new());
+    wait_for("the added disks take chunks", HANG, || {
+        let before = Vec::from_iter(cluster.slots().map(|slot| (slot, stored(slot))));
+        let folder = format!("films-{}", random.number());
+        files = upload(cluster, 1, &folder, [200_000; 8].into_iter(), &mut random);
+        cluster.wait_at_rest();
+        before
+            .iter()
+            .all(|(slot, bytes)| stored(*slot) >= bytes + 4 * 200_000)
+    });
+    files
 }
 
 fn weights(cluster: &Cluster) -> Vec<u64> {
