@@ -46,8 +46,7 @@ fn share(sender: &Credential, node: &Http, path: &str, fields: &Value) -> String
 #[test]
 fn removal_ends_every_credential_on_every_node() {
     let sandbox = Sandbox::light("people-exit");
-    let builder = Cluster::builder(&sandbox).for_faults().s3().guarded();
-    let cluster = builder.arguments(&["--request-timeout-ms", "1000"]).start();
+    let cluster = Cluster::builder(&sandbox).for_faults().s3().guarded().start();
     let (leader, followers) = cluster.roles();
     let (admin, cut_off) = (cluster.http(leader), followers[0]);
     let [cookie, _] = add_staff(admin);
@@ -69,14 +68,18 @@ fn removal_ends_every_credential_on_every_node() {
         Credential::password("anna", "word of anna"),
         Credential::token(&token),
     ];
+    // At a node that is cut off, each request waits for its timeout, so they run side by side.
     let statuses = |slot| {
-        let node = cluster.http(slot);
-        let asked = credentials
-            .iter()
-            .map(|one| one.ask(node, "GET", "/dav/home/anna/diary", ""));
-        let s3 = cluster.s3(slot).with_keys(keys_of(&token)).get("/anna/diary");
-        let link = node.clone().without_token().get(&private);
-        Vec::from_iter(asked.chain([s3, link]).map(|reply| reply.status))
+        let (node, s3) = (cluster.http(slot), cluster.s3(slot).with_keys(keys_of(&token)));
+        std::thread::scope(|scope| {
+            let mut asked = Vec::new();
+            for one in &credentials {
+                asked.push(scope.spawn(|| one.ask(node, "GET", "/dav/home/anna/diary", "").status));
+            }
+            asked.push(scope.spawn(|| s3.get("/anna/diary").status));
+            asked.push(scope.spawn(|| node.clone().without_token().get(&private).status));
+            Vec::from_iter(asked.into_iter().map(|request| request.join().unwrap()))
+        })
     };
     for slot in cluster.slots() {
         assert_eq!(statuses(slot), [200; 5], "node {slot}");
