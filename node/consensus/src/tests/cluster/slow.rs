@@ -45,8 +45,10 @@ async fn p6_election_succeeds_with_slow_flushes() {
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn p8_slow_follower_does_not_pin_log() {
-    const WRITTEN_BYTES: u64 = 10 << 20;
-    const LOG_BYTES_MAX: u64 = 4 << 20;
+    const WRITTEN_BYTES: u64 = 30 << 20;
+    // The follower's backlog may grow by 1 MiB beyond what is written during one of its flushes, and the
+    // purge then waits for a second. Each of these two seconds adds 2.2 MiB.
+    const LOG_BYTES_MAX: u64 = 6 << 20;
     let mut cluster = Cluster::start(3, |options| {
         steady(options);
         options.wal.file_bytes = 64 << 10;
