@@ -73,7 +73,7 @@ fn outdated_programs_are_refused_until_upgraded() {
     let data = cluster.data_directory(3).display();
     let digests = || {
         shell(&format!(
-            "find '{data}'/{{wal,content}} -type f -exec sha256sum {{}} + | sort"
+            "find '{data}/wal' '{data}/content' -type f -exec sha256sum {{}} + | sort"
         ))
     };
     let before = digests();
