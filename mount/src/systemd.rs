@@ -17,6 +17,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
+use quorumfs_runtime::mount_table;
 
 use crate::mountpoint::FILESYSTEM_TYPE;
 
@@ -64,15 +65,20 @@ pub fn leave_session(source: &str, directory: &Path) -> anyhow::Result<bool> {
 }
 
 /// Waits until systemd has noticed the mount on `directory`, without which it orders nothing at shutdown.
-/// After a burst of mounts, systemd ignores the mount table for a second.
 pub fn wait_until_noticed(directory: &Path) {
+    wait_while(directory, &["inactive", "failed"]);
+}
+
+/// Waits while the mount unit of `directory` has one of the `outdated` states. After a burst of mounts,
+/// systemd ignores the mount table for a second.
+fn wait_while(directory: &Path, outdated: &[&str]) {
     let began = Instant::now();
     while began.elapsed() < REPLY_TIMEOUT {
         let mut command = Command::new("systemctl");
         command
             .args(["show", "--value", "--property=ActiveState"])
             .arg(directory);
-        if !Helper::run(command).is_ok_and(|state| matches!(state.trim(), "inactive" | "failed")) {
+        if !Helper::run(command).is_ok_and(|state| outdated.contains(&state.trim())) {
             return;
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -107,6 +113,10 @@ fn is_session(groups: &str, has_terminal: bool) -> bool {
 
 /// Returns the units that must stop before the mount's process, as a value of `Before=`.
 fn units_to_outlast(source: &str, directory: &Path) -> anyhow::Result<String> {
+    // The unit may still describe a local filesystem that has just been unmounted.
+    if mount_table::topmost(&mount_table::read()?, directory).is_none() {
+        wait_while(directory, &["active"]);
+    }
     let mut command = Command::new("systemctl");
     command.args(["show", "--property=Id,Before"]).arg(directory);
     let shown = Helper::run(command)?;

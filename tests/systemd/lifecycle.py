@@ -170,9 +170,11 @@ class Lifecycle:
 
     def mount_by_hand(self) -> None:
         """Mounts in a login session, with and without a line in fstab, and starts a service on each mount."""
-        # systemd notices a mount late if it follows a burst of others.
-        burst = "for n in 1 2 3 4 5 6; do mount -t tmpfs none /mnt/by-hand; umount /mnt/by-hand; done"
-        self.desk.run(f"""umount {SHARED}; mkdir /mnt/by-hand; systemd-run --scope --unit session-1 sh -ec '
+        # After a burst of mounts, systemd notices late that the local filesystem has gone, and that ours has come.
+        burst = "for n in 1 2 3 4 5 6; do mount -t tmpfs none /mnt/burst; umount /mnt/burst; done; umount /mnt/by-hand"
+        self.desk.run("mkdir /mnt/burst /mnt/by-hand; mount -t tmpfs none /mnt/by-hand")
+        self.desk.wait_for("systemctl is-active /mnt/by-hand")
+        self.desk.run(f"""umount {SHARED}; systemd-run --scope --unit session-1 sh -ec '
             mount {SHARED}; {burst}; quorumfs-mount --token-file /etc/quorumfs/mounts/mnt-shared.token /mnt/by-hand
             systemctl is-active /mnt/by-hand'""")
         for name, directory in (("listed", SHARED), ("unlisted", "/mnt/by-hand")):
