@@ -170,12 +170,13 @@ class Lifecycle:
 
     def mount_by_hand(self) -> None:
         """Mounts in a login session, with and without a line in fstab, and starts a service on each mount."""
-        # After a burst of mounts, systemd notices late that the local filesystem has gone, and that ours has come.
-        burst = "for n in 1 2 3 4 5 6; do mount -t tmpfs none /mnt/burst; umount /mnt/burst; done; umount /mnt/by-hand"
+        # After a burst of mounts, systemd notices late that our first mount has come, and then that the local filesystem has gone.
+        burst = "for n in 1 2 3 4 5 6; do mount -t tmpfs none /mnt/burst; umount /mnt/burst; done"
         self.desk.run("mkdir /mnt/burst /mnt/by-hand; mount -t tmpfs none /mnt/by-hand")
         self.desk.wait_for("systemctl is-active /mnt/by-hand")
         self.desk.run(f"""umount {SHARED}; systemd-run --scope --unit session-1 sh -ec '
-            mount {SHARED}; {burst}; quorumfs-mount --token-file /etc/quorumfs/mounts/mnt-shared.token /mnt/by-hand
+            {burst}; mount {SHARED}; systemctl is-active {SHARED}
+            {burst}; umount /mnt/by-hand; quorumfs-mount --token-file /etc/quorumfs/mounts/mnt-shared.token /mnt/by-hand
             systemctl is-active /mnt/by-hand'""")
         for name, directory in (("listed", SHARED), ("unlisted", "/mnt/by-hand")):
             self.desk.run(f"cat >/run/systemd/system/{name}.service; systemctl start {name}", SERVICE.format(directory))
