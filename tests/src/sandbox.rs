@@ -7,8 +7,8 @@
 //!   two, and a test that measures pauses runs alone.
 //! - A guard process kills, unmounts and removes everything under the directory when the sandbox is dropped
 //!   or the test process is killed. It waits for end-of-file on a pipe that only the test process holds open.
-//! - A watchdog kills the test's child processes if the test takes too long. A call that is blocked in a
-//!   mount then fails, so the test fails and prints its logs.
+//! - A watchdog kills the test's child processes if the test neither ends nor reports progress in time. A
+//!   call that is blocked in a mount then fails, so the test fails and prints its logs.
 
 use std::fs::File;
 use std::net::TcpListener;
@@ -16,9 +16,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
@@ -92,7 +92,7 @@ pub struct Sandbox {
 #[derive(Debug)]
 enum Place {
     Real {
-        over: Arc<AtomicBool>,
+        watchdog: mpsc::Sender<()>,
         guard: Child,
         _ports: Flock<File>,
         _share: Vec<Flock<File>>,
@@ -144,15 +144,14 @@ impl Sandbox {
             .stderr(Stdio::null())
             .process_group(0);
         let guard = spawn_surviving(guard).expect("start the guard");
-        let over = Arc::new(AtomicBool::new(false));
-        watch(name, &folder, limit, Arc::clone(&over));
+        let watchdog = watch(name, &folder, limit);
         Sandbox {
             name: name.to_string(),
             folder,
             ports_next: AtomicU16::new(first),
             ports_end: first + PORTS_PER_BLOCK,
             place: Place::Real {
-                over,
+                watchdog,
                 guard,
                 _ports: ports,
                 _share: share,
@@ -196,6 +195,13 @@ impl Sandbox {
             .is_multiple_of(4);
         (is_chosen && self.world().is_none() && std::env::var_os("TOKIO_WORKER_THREADS").is_none())
             .then_some("4")
+    }
+
+    /// Restarts the time limit. A test whose number of rounds is a setting calls this after each round.
+    pub fn report_progress(&self) {
+        if let Place::Real { watchdog, .. } = &self.place {
+            watchdog.send(()).expect("the watchdog has not ended the test");
+        }
     }
 
     /// The private directory.
@@ -290,8 +296,7 @@ impl Drop for Sandbox {
         let logs = self.logs();
         let mut is_left = false;
         match &mut self.place {
-            Place::Real { over, guard, .. } => {
-                over.store(true, Ordering::Relaxed);
+            Place::Real { guard, .. } => {
                 drop(guard.stdin.take());
                 let _ = guard.wait();
                 is_left = self.folder.exists();
@@ -315,23 +320,25 @@ impl Drop for Sandbox {
     }
 }
 
-/// Kills the test's processes when `limit` has passed.
-fn watch(name: &str, folder: &Path, limit: Duration, over: Arc<AtomicBool>) {
+/// Kills the test's processes when the returned sender has been silent for `limit`, unless it is dropped.
+fn watch(name: &str, folder: &Path, limit: Duration) -> mpsc::Sender<()> {
     let name = name.to_string();
     let folder = folder.to_path_buf();
+    let (sender, progress) = mpsc::channel();
     std::thread::spawn(move || {
-        let start = Instant::now();
-        while !over.load(Ordering::Relaxed) {
-            if start.elapsed() > limit {
-                eprintln!("watchdog: {name} takes more than {limit:?}; its processes are killed now");
-                for id in processes_under(&folder) {
-                    let _ = kill(Pid::from_raw(id), Signal::SIGKILL);
-                }
-                return;
+        loop {
+            match progress.recv_timeout(limit) {
+                Ok(()) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+                Err(RecvTimeoutError::Timeout) => break,
             }
-            std::thread::sleep(Duration::from_millis(500));
+        }
+        eprintln!("watchdog: {name} takes more than {limit:?}; its processes are killed now");
+        for id in processes_under(&folder) {
+            let _ = kill(Pid::from_raw(id), Signal::SIGKILL);
         }
     });
+    sender
 }
 
 fn locks_directory() -> PathBuf {

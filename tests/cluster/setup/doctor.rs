@@ -15,11 +15,12 @@ use super::machines::{eventually, installed, run};
 const FUNCTIONS: &str = r#"
 export QUORUMFS_NTP=none
 etc=/etc/quorumfs data=/var/lib/quorumfs settings=/etc/quorumfs/node.toml pid=/run/quorumfs-node.pid
+as_the_unit="--inh-caps +net_bind_service --ambient-caps +net_bind_service"
 put() { sed -i "/^$1 =/d" $settings; echo "$1 = $2" >>$settings; }
 is_alive() { test -e /proc/$(cat $pid); }
 stop() { kill -$1 $(cat $pid) || true; while is_alive; do sleep 0.02; done; }
 start() {
-  env -C / setsid setpriv --reuid quorumfs --regid quorumfs --init-groups quorumfs-node --config $settings >log 2>&1 </dev/null &
+  env -C / setsid setpriv --reuid quorumfs --regid quorumfs --init-groups $as_the_unit quorumfs-node --config $settings >log 2>&1 </dev/null &
   echo $! >$pid
 }
 files() { find $etc $data ! -name machine-key ! -path $etc -printf '%p %s %T@ %m %U\n' || true; }
@@ -166,6 +167,7 @@ fn doctor_fails_exactly_if_the_node_does() {
         let (node, fault) = faults.swap_remove(random.below(faults.len() as u64) as usize);
         errors.extend(judge(a, node, fault).inspect(|error| eprintln!("WRONG {error}")));
         act(c, "rm -rf $data; cp -a data $data");
+        sandbox.report_progress();
     }
     assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
