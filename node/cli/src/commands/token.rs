@@ -43,9 +43,9 @@ pub enum TokenAction {
         /// ends with the user.
         #[arg(long, value_name = "NAME", conflicts_with = "owner", value_parser = account_name)]
         user: Option<String>,
-        /// Restrict the token to this directory tree, which is created if necessary; `/` for all files.
-        /// Without this, --user, --owner or the scope admin, an API token reaches only the top-level
-        /// directories that it creates.
+        /// Restrict the token to this directory tree; `/` for all files. It is created if necessary, except
+        /// with --mount. Without this, --user, --owner or the scope admin, an API token reaches only the
+        /// top-level directories that it creates.
         #[arg(long)]
         directory: Option<String>,
         /// Number of days until the token expires. By default, it never expires.
