@@ -4,7 +4,7 @@
 //! rotation of the CA follow.
 //!
 //! Invariants:
-//! - The command keeps no state, and a repetition does only what is left.
+//! - The command keeps no local state. A repetition does only what is left, and has the same doubts.
 //! - A step that fails is reported, and does not keep the others from being tried.
 
 mod descent;
@@ -44,8 +44,8 @@ pub struct StolenArgs {
     /// certificates until they are renewed.
     #[arg(long, value_name = "TIME")]
     pub at: Option<String>,
-    /// Accept a credential that was created through the machine, by the ID that the command has listed. It
-    /// may be repeated.
+    /// Accept a credential that was created through the machine, or declare that another machine is not
+    /// stolen, by the ID that the command has listed. It may be repeated.
     #[arg(long, value_name = "ID", value_delimiter = ',')]
     pub keep: Vec<String>,
     /// Do not ask.
@@ -65,6 +65,7 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
     let node = Node::of(connection)?;
     let inventory = Inventory::read(&node)?;
     let mut plan = inventory.plan(&wanted.machine)?;
+    let suspects = inventory.add_suspects(&mut plan, &wanted.keep);
     let ancestors = descent::extend(&mut plan, &inventory, since, &wanted.keep);
     let thefts: TheftsView = node.get("/thefts")?;
     let machines = thefts.machines.iter();
@@ -123,10 +124,10 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
         }
     }
     if has_work {
-        // A repetition finds the machine and the creators among its tokens by their IDs, after those tokens
-        // are gone.
+        // A repetition finds the machine, the suspects and the creators among its tokens by their IDs, after
+        // those tokens are gone.
         let machines = plan.machines.iter().filter_map(|own| own.id.clone());
-        for name in machines.chain(ancestors) {
+        for name in machines.chain(suspects).chain(ancestors) {
             let by_id = TheftRequest {
                 name,
                 stolen_unix_s,
