@@ -442,6 +442,24 @@ impl Judge {
         self.wait_for_nodes();
     }
 
+    fn rename(&mut self, at: usize) {
+        if self.hosts[at].has(Kind::Worker) {
+            // A renamed worker cannot be told from a clone, so it must not inherit a single volume. The
+            // administrator frees the volume, as the refusal advises.
+            self.switch_off(at);
+            let held = format!("volume on {} for CSI", self.hosts[at].host());
+            let tokens: Vec<Value> =
+                serde_json::from_str(&run(self.desk(), "quorumfs --json token list")).expect("JSON");
+            for token in tokens {
+                if token["name"].as_str().is_some_and(|name| name.starts_with(&held)) {
+                    self.command(&format!("token revoke {}", token["id"]));
+                }
+            }
+        }
+        let name = self.fresh("renamed");
+        self.restart_after(at, "has a new name", |host| host.hosts.push(name));
+    }
+
     fn claim_id(&mut self) {
         let is_client = |judge: &Judge, at: usize| at >= judge.nodes.len();
         let (claimant, owner) = match self.below(3) {
@@ -539,10 +557,7 @@ impl Judge {
             match self.below(7) {
                 0 => self.share_token(at),
                 1 | 2 => self.leave_invitation(at),
-                3 if at != self.operator && is_active => {
-                    let name = self.fresh("renamed");
-                    self.restart_after(at, "has a new name", |host| host.hosts.push(name));
-                }
+                3 if at != self.operator && is_active => self.rename(at),
                 4 if at >= self.nodes.len() => self.switch_off(at),
                 _ => self.add_role(at),
             }
@@ -639,6 +654,19 @@ impl Judge {
         Some(rest.split('`').next()?.to_string())
     }
 
+    /// Runs `stolen`, and decides about the credentials that it lists. Returns the last command, its exit
+    /// status, and all output.
+    fn report_theft(&mut self, name: &str) -> (String, Option<i32>, String) {
+        let mut command = format!("stolen {name} --yes");
+        let (mut status, mut said) = self.command(&command);
+        if let Some(kept) = self.unknown_to_thief(&said).filter(|_| status == Some(1)) {
+            command += &format!(" --keep {kept}");
+            let again = self.command(&command);
+            (status, said) = (again.0, said + &again.1);
+        }
+        (command, status, said)
+    }
+
     /// Returns the roles that `stolen` may end, if it is given a name or else the ID.
     fn at_risk(&self, is_by_name: bool) -> BTreeSet<String> {
         let names = self.hosts[self.victim].names();
@@ -709,17 +737,21 @@ impl Judge {
         let id = self.hosts[victim].id.clone().filter(|_| wants_id);
         let at_risk = self.at_risk(id.is_none());
         let name = id.unwrap_or(name);
-        let mut command = format!("stolen {name} --yes");
         let excuse = self.excuse(&name, was_used);
         self.note(
             victim,
             &format!("is stolen; reason for exit status 1: {excuse:?}"),
         );
-        let (mut status, mut said) = self.command(&command);
-        if let Some(kept) = self.unknown_to_thief(&said).filter(|_| status == Some(1)) {
-            command += &format!(" --keep {kept}");
-            let again = self.command(&command);
-            (status, said) = (again.0, said + &again.1);
+        let (mut command, mut status, mut said) = self.report_theft(&name);
+        // The name of a credential may not identify the machine, and the command then asks for its ID.
+        let id = self.hosts[victim].id.clone();
+        if let Some(id) = id.filter(|id| said.contains(&format!("{id}) has used its credential"))) {
+            // If a repetition reports success, the administrator believes it.
+            status = self.command(&command).0;
+            if status == Some(1) {
+                let by_id = self.report_theft(&id);
+                (command, status, said) = (by_id.0, by_id.1, said + &by_id.2);
+            }
         }
         if status != Some(0) && (status != Some(1) || excuse.is_none()) {
             self.violate(Rule::Succeeds, victim, &format!("the exit status is {status:?}"));
