@@ -24,7 +24,7 @@ use crate::setup::machines::{boot, eventually, run};
 
 /// A history mostly waits for revocations and rotations, so this many run at a time.
 const PARALLEL: usize = 12;
-/// A sandbox takes no further seeds after this time, which keeps it well within its limit.
+/// A sandbox takes no further seeds after this time, so that the tests that must run alone get their turn.
 const SANDBOX_TIME: Duration = Duration::from_secs(600);
 /// The time that the thief gives each attempt. A mount with an obsolete CA would wait forever.
 const PATIENCE: Duration = Duration::from_secs(8);
@@ -877,6 +877,7 @@ fn judge(sandbox: &Sandbox, seed: u64) -> BTreeSet<Rule> {
         );
     }
     judge.clean_up(sandbox, seed);
+    sandbox.report_progress();
     broken
 }
 

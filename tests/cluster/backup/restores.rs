@@ -29,7 +29,7 @@ use serde_json::{Value, json};
 use self::model::{Data, Editor, Tree, join, keeping_time, moved, one_in, pick, scan};
 use self::rules::{Change, Checked, Ended, Request, Rule, State, require, usage};
 
-/// Keeps each cluster well within the time limit of its sandbox.
+/// Between two clusters, the tests that must run alone get their turn.
 const SEEDS_PER_CLUSTER: usize = 50;
 const JOB: &str = "vault";
 /// How long a restore stays paused for another command, which may be waiting for one of its locks.
@@ -957,6 +957,7 @@ fn random_restores_are_right_and_harmless() {
                 violations.entry(rule).or_default().push(seed);
             }
             judge.clean_up();
+            sandbox.report_progress();
         }
         mount.unmount();
     }

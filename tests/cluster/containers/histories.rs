@@ -27,7 +27,7 @@ use crate::setup::machines::{eventually, run};
 
 /// A history mostly waits for the plugin's timers, so this many run at a time.
 const PARALLEL: usize = 7;
-/// A sandbox takes no further seeds after this time, which keeps it well within its limit.
+/// A sandbox takes no further seeds after this time, so that the tests that must run alone get their turn.
 const SANDBOX_TIME: Duration = Duration::from_secs(600);
 /// The plugin pauses between its restarts of a volume's containers.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(120);
@@ -638,6 +638,7 @@ fn judge(sandbox: &Sandbox, seed: u64) -> BTreeSet<Rule> {
         eprintln!("--- QUORUMFS_TEST_SEED={seed} QUORUMFS_TEST_VOLUMES=1\n{history}");
     }
     site.clean_up(sandbox, seed);
+    sandbox.report_progress();
     broken
 }
 
