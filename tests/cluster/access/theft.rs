@@ -207,3 +207,40 @@ fn stolen_client_loses_issued_credentials() {
         quorumfs --tls-cert desk.pem --tls-key desk-key.pem ls /",
     );
 }
+
+#[test]
+fn name_of_shared_token_does_not_end_the_search() {
+    let sandbox = Sandbox::light("theft-ambiguous");
+    let [a, laptop] = &installed(&sandbox, ["a", "laptop"]);
+    let with_token = "quorumfs --node a:8081 --tls-ca ca.pem --token-file ops.token ls /";
+    // The node uses the token first, so its name does not stand for the laptop.
+    run(
+        a,
+        &format!(
+            "quorumfs init a; cp /etc/quorumfs/node-tls/ca.pem .; quorumfs token create ops --scope admin >ops.token; {with_token}"
+        ),
+    );
+    eventually(a, "quorumfs --json machines | grep '\"ops\"'");
+    copy(a, "cat ca.pem", laptop, "ca.pem");
+    copy(a, "cat ops.token", laptop, "ops.token");
+    invite(a, "photos --mount", laptop);
+    run(
+        laptop,
+        &format!("quorumfs join /mnt/photos <invitation; {with_token}"),
+    );
+    let id = run(laptop, "quorumfs machines id");
+    let id = id.trim();
+    // Without `--yes`, the command changes nothing while the cluster has yet to record the laptop's uses.
+    eventually(a, &format!("quorumfs stolen ops 2>&1 | grep 'keep {id}'"));
+    run(
+        a,
+        &format!(
+            "for run in 1 2; do fails 'keep {id}' quorumfs stolen ops --yes; done; {with_token}
+            fails 'confirm with --yes' quorumfs stolen ops --keep {id}; quorumfs stolen {id} --yes"
+        ),
+    );
+    run(
+        laptop,
+        &format!("fails revoked {with_token}; fails 'Permission denied' touch /mnt/photos/new"),
+    );
+}

@@ -452,7 +452,8 @@ impl Judge {
                 serde_json::from_str(&run(self.desk(), "quorumfs --json token list")).expect("JSON");
             for token in tokens {
                 if token["name"].as_str().is_some_and(|name| name.starts_with(&held)) {
-                    self.command(&format!("token revoke {}", token["id"]));
+                    let (status, said) = self.command(&format!("token revoke {}", token["id"]));
+                    assert_eq!(status, Some(0), "{said}");
                 }
             }
         }
@@ -656,8 +657,8 @@ impl Judge {
 
     /// Runs `stolen`, and decides about the credentials that it lists. Returns the last command, its exit
     /// status, and all output.
-    fn report_theft(&mut self, name: &str) -> (String, Option<i32>, String) {
-        let mut command = format!("stolen {name} --yes");
+    fn report_theft(&mut self, words: &str) -> (String, Option<i32>, String) {
+        let mut command = format!("stolen {words} --yes");
         let (mut status, mut said) = self.command(&command);
         if let Some(kept) = self.unknown_to_thief(&said).filter(|_| status == Some(1)) {
             command += &format!(" --keep {kept}");
@@ -736,23 +737,23 @@ impl Judge {
         let wants_id = self.below(4) == 0;
         let id = self.hosts[victim].id.clone().filter(|_| wants_id);
         let at_risk = self.at_risk(id.is_none());
-        let name = id.unwrap_or(name);
-        let excuse = self.excuse(&name, was_used);
-        self.note(
-            victim,
-            &format!("is stolen; reason for exit status 1: {excuse:?}"),
-        );
+        let mut name = id.unwrap_or(name);
+        self.note(victim, "is stolen");
         let (mut command, mut status, mut said) = self.report_theft(&name);
-        // The name of a credential may not identify the machine, and the command then asks for its ID.
-        let id = self.hosts[victim].id.clone();
-        if let Some(id) = id.filter(|id| said.contains(&format!("{id}) has used its credential"))) {
-            // If a repetition reports success, the administrator believes it.
-            status = self.command(&command).0;
-            if status == Some(1) {
-                let by_id = self.report_theft(&id);
-                (command, status, said) = (by_id.0, by_id.1, said + &by_id.2);
-            }
+        if said.contains("names a credential of machines") {
+            // The administrator gives the victim's ID if that is listed, and otherwise clears the suspects.
+            let id = self.hosts[victim].id.clone().filter(|id| said.contains(id));
+            let words = match id {
+                Some(id) => {
+                    name = id;
+                    name.clone()
+                }
+                None => format!("{name} {}", said.rsplit('`').nth(1).expect("a remedy")),
+            };
+            (command, status, said) = self.report_theft(&words);
         }
+        let excuse = self.excuse(&name, was_used);
+        self.note(victim, &format!("reason for exit status 1: {excuse:?}"));
         if status != Some(0) && (status != Some(1) || excuse.is_none()) {
             self.violate(Rule::Succeeds, victim, &format!("the exit status is {status:?}"));
         }

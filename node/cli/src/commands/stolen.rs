@@ -4,7 +4,7 @@
 //! rotation of the CA follow.
 //!
 //! Invariants:
-//! - The command keeps no local state. A repetition does only what is left, and has the same doubts.
+//! - The command keeps no state, and a repetition does only what is left.
 //! - A step that fails is reported, and does not keep the others from being tried.
 
 mod descent;
@@ -65,7 +65,16 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
     let node = Node::of(connection)?;
     let inventory = Inventory::read(&node)?;
     let mut plan = inventory.plan(&wanted.machine)?;
-    let suspects = inventory.add_suspects(&mut plan, &wanted.keep);
+    // The cluster forgets who has used a revoked credential, so a repetition could not ask this question.
+    let suspects = inventory.suspects(&plan, &wanted.keep);
+    ensure!(
+        suspects.is_empty(),
+        "nothing was changed, because '{}' names a credential of machines that have others too: {}. Repeat the command with the ID \
+         of the stolen machine, or with `--keep {}` if it is not listed",
+        wanted.machine,
+        printable(&suspects.iter().map(|other| other.title()).join(", ")),
+        suspects.iter().filter_map(|other| other.id.as_ref()).join(",")
+    );
     let ancestors = descent::extend(&mut plan, &inventory, since, &wanted.keep);
     let thefts: TheftsView = node.get("/thefts")?;
     let machines = thefts.machines.iter();
@@ -124,10 +133,10 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
         }
     }
     if has_work {
-        // A repetition finds the machine, the suspects and the creators among its tokens by their IDs, after
-        // those tokens are gone.
+        // A repetition finds the machine and the creators among its tokens by their IDs, after those tokens
+        // are gone.
         let machines = plan.machines.iter().filter_map(|own| own.id.clone());
-        for name in machines.chain(suspects).chain(ancestors) {
+        for name in machines.chain(ancestors) {
             let by_id = TheftRequest {
                 name,
                 stolen_unix_s,

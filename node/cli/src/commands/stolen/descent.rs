@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use quorumfs_api::access::{CredentialView, LINK_SCOPE};
 use quorumfs_api::machines::{WORKER_INVITATION, is_same_host};
 
-use super::plan::{Inventory, Plan, record_of};
+use super::plan::{Inventory, Plan};
 use crate::credentials::{Credential, of_certificate, of_invitation, of_token, short_key};
 
 /// What becomes of a credential.
@@ -96,10 +96,14 @@ pub fn extend(
 }
 
 impl Descent<'_> {
+    fn record_of(&self, token: &str) -> String {
+        format!("{token}@{}", self.name)
+    }
+
     fn is_stolen(&self, CredentialView { kind, id, name }: &CredentialView) -> bool {
         match kind.as_str() {
             "node" => self.slots.contains(id) || self.hosts.iter().any(|host| is_same_host(host, name)),
-            _ => self.stolen.contains(id) || self.inventory.thefts.contains_key(&record_of(id, &self.name)),
+            _ => self.stolen.contains(id) || self.inventory.thefts.contains_key(&self.record_of(id)),
         }
     }
 
@@ -153,7 +157,7 @@ impl Descent<'_> {
         };
         let ancestor = &found.created_by[at];
         if ancestor.kind == "token" {
-            self.ancestors.insert(record_of(&ancestor.id, &self.name));
+            self.ancestors.insert(self.record_of(&ancestor.id));
         }
         if self.is_kept(id) {
             return Fate::Stays;

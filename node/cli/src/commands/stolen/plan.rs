@@ -9,7 +9,6 @@
 use std::collections::BTreeMap;
 
 use itertools::Itertools as _;
-use jiff::Timestamp;
 use quorumfs_api::access::{CredentialView, MountView, PASSWORD_SCOPE, TokenView};
 use quorumfs_api::identities::{CertificateView, InvitationView, TheftsView};
 use quorumfs_api::machines::{
@@ -338,35 +337,19 @@ impl Inventory {
         }
     }
 
-    /// Adds a doubt for each machine that may be the stolen one, if the user has named only a credential,
-    /// unless its ID is in `keep`. Returns the names under which to record these machines.
-    pub fn add_suspects(&self, plan: &mut Plan, keep: &[String]) -> Vec<String> {
-        if plan.machines.iter().any(|own| own.id.is_some()) {
+    /// Returns the machines that may be the stolen one, if the user has named only a credential: those that
+    /// have used it, and would keep their access with another. Their IDs in `keep` clear them.
+    pub fn suspects(&self, plan: &Plan, keep: &[String]) -> Vec<&MachineView> {
+        if plan.is_node || plan.machines.iter().any(|own| own.id.is_some()) {
             return Vec::new();
         }
-        let mut records = Vec::new();
-        for other in self.machines.iter().filter(|other| !self.is_own(other)) {
-            let Some(id) = other.id.as_ref().filter(|id| !keep.contains(id)) else {
-                continue;
-            };
-            let record = record_of(id, &plan.name);
-            let (ending, lasting): (Vec<_>, Vec<_>) =
-                other.credentials.iter().partition(|held| plan.revokes(held));
-            let is_unresolved = self.time_of_theft(&record) > self.time_of_theft(id);
-            if !lasting.is_empty() && (!ending.is_empty() || is_unresolved) {
-                plan.doubts.push(format!(
-                    "{} has used its credential and has other credentials; if that is the stolen machine, run \
-                     `quorumfs stolen {id}`, and otherwise add its ID to --keep",
-                    other.title()
-                ));
-                records.push(record);
-            }
-        }
-        records
-    }
-
-    fn time_of_theft(&self, name: &str) -> Option<Timestamp> {
-        self.thefts.get(name)?.parse().ok()
+        let others = self.machines.iter().filter(|other| !self.is_own(other));
+        Vec::from_iter(others.filter(|other| {
+            let Some(id) = &other.id else { return false };
+            other.credentials.iter().any(|held| plan.revokes(held))
+                && other.credentials.iter().any(|held| !plan.revokes(held))
+                && !keep.iter().any(|kept| kept.eq_ignore_ascii_case(id))
+        }))
     }
 
     fn slot_of(&self, machine: &str) -> anyhow::Result<Option<u16>> {
@@ -403,12 +386,6 @@ impl Plan {
             .chain(self.invitations.iter().map(credentials::of_invitation))
             .collect()
     }
-}
-
-/// Returns the name of the record that links a token's or machine's `id` to the theft of `name`. A repetition
-/// needs it, because the cluster forgets who has used a revoked credential.
-pub fn record_of(id: &str, name: &str) -> String {
-    format!("{id}@{name}")
 }
 
 fn uses(mount: &MountView, token: &TokenView) -> bool {
@@ -495,32 +472,29 @@ mod tests {
             name: "photos".into(),
             ..TokenView::default()
         };
-        let suspect = |inventory: &Inventory, keep: &[String]| {
-            let mut plan = inventory.plan("photos").unwrap();
-            let records = inventory.add_suspects(&mut plan, keep);
-            assert_eq!(plan.doubts.len(), records.len());
-            records
-        };
         let first = Inventory {
             machines: vec![machine("a", &["shared", "1"]), machine("b", &["shared", "2"])],
             tokens: vec![token("shared")],
             ..Inventory::default()
         };
-        let records = suspect(&first, &[]);
-        assert_eq!(records, ["a@photos", "b@photos"]);
+        let plan = first.plan("photos").unwrap();
+        assert_eq!(first.suspects(&plan, &[]).len(), 2);
+        let left = first.suspects(&plan, &["A".into()]);
+        assert_eq!(
+            Vec::from_iter(left.iter().map(|left| left.id.as_deref())),
+            [Some("b")]
+        );
 
-        // The token is gone, and with it the list of its users.
-        let on_day = |name: &str, day: u8| (name.to_string(), format!("2027-01-0{day}T00:00:00Z"));
-        let mut later = Inventory {
-            machines: vec![machine("a", &["1"]), machine("b", &["2"]), machine("c", &["3"])],
-            thefts: records.iter().map(|name| on_day(name, 2)).collect(),
+        // Release 0.5.0 has recorded each suspicion as a theft.
+        let names = ["photos", "photos (perhaps a, with shared)"];
+        let later = Inventory {
+            machines: vec![machine("a", &["1"]), machine("b", &["2"])],
+            thefts: names
+                .map(|name| (name.into(), "2027-01-01T00:00:00Z".into()))
+                .into(),
             ..Inventory::default()
         };
-        assert_eq!(suspect(&later, &[]), records);
-        assert_eq!(suspect(&later, &["a".into()]), ["b@photos"]);
-
-        // Only a theft that was reported since then ends the suspicion.
-        later.thefts.extend([on_day("a", 1), on_day("b", 3)]);
-        assert_eq!(suspect(&later, &[]), ["a@photos"]);
+        let plan = later.plan("photos").unwrap();
+        assert!(later.suspects(&plan, &[]).is_empty() && plan.machines.is_empty());
     }
 }
