@@ -131,6 +131,9 @@ fn p5_only_used_inodes_survive_remote_removal() {
 
     program.kill();
     drop((unbind, unbind_recreated, path, link, fifo));
+    // A mount namespace that another test has created meanwhile has a copy of the bind mount, which still
+    // uses the inode. Deleting the mount point ends it in every namespace.
+    fs::remove_file(&bound).expect("unlink");
     wait_for("the inodes are freed after their last use", HANG, || {
         used_inodes(&here) == named
     });
