@@ -495,6 +495,7 @@ mod tests {
             ..Inventory::default()
         };
         let plan = later.plan("photos").unwrap();
-        assert!(later.suspects(&plan, &[]).is_empty() && plan.machines.is_empty());
+        assert!(plan.doubts.is_empty() && plan.machines.is_empty());
+        assert!(later.suspects(&plan, &[]).is_empty());
     }
 }
