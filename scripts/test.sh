@@ -224,7 +224,7 @@ finish() {
 end_jobs() { for job in "${jobs_by_name[@]}"; do kill -- "-$job" 2>/dev/null || true; done; }
 
 # The release that the upgrade tests start from, and the one before it, whose programs `soak` expects to be refused.
-previous=081ef2f outdated=520411e
+previous=4655065 outdated=081ef2f
 left_out='none()'
 build_earlier() {
   if git cat-file -e "$1" 2>/dev/null; then

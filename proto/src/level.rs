@@ -157,6 +157,6 @@ pub const USERS: u32 = 41;
 /// A download goes on while its file grows (`Query::Unchanged`, and layout 4 of `inodes`).
 pub const GROWING_FILES: u32 = 42;
 /// The level of the previous release. A cluster serves nothing below it, and refuses the nodes that lack it.
-pub const OLDEST: u32 = SHARES;
+pub const OLDEST: u32 = GROWING_FILES;
 /// The highest level that this version supports.
 pub const NEWEST: u32 = GROWING_FILES;

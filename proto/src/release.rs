@@ -7,7 +7,7 @@
 use std::fmt::Display;
 
 /// The version of the previous release.
-pub const OLDEST: &str = "0.5.0";
+pub const OLDEST: &str = "0.6.0";
 
 /// Whether a mount of this `version` may open a session. The first release did not report its version.
 pub fn is_supported(version: Option<&str>) -> bool {
@@ -36,7 +36,7 @@ mod tests {
         for version in [OLDEST, "0.10.0", "1.0.0-rc.1", env!("CARGO_PKG_VERSION")] {
             assert!(is_supported(Some(version)), "{version}");
         }
-        for version in [None, Some("0.4.9"), Some(""), Some("next")] {
+        for version in [None, Some("0.5.9"), Some(""), Some("next")] {
             assert!(!is_supported(version), "{version:?}");
         }
     }

@@ -13,8 +13,8 @@ use quorumfs_tests::{Cluster, Sandbox, posix, shell, tree};
 use super::upgrades::{fill, mount_old, start_old};
 
 /// `scripts/test.sh` names the same commit.
-const OUTDATED: &str = "520411e";
-const REFUSAL: &str = "runs a release before 0.5.0";
+const OUTDATED: &str = "081ef2f";
+const REFUSAL: &str = "runs a release before 0.6.0";
 
 #[test]
 fn outdated_mount_gets_no_session() {
@@ -29,7 +29,7 @@ fn outdated_mount_gets_no_session() {
     };
     let mounts = || ask(&cluster, cluster.leader(), "/mounts").to_string();
     for call in [
-        with_key("mount on desk:/mnt (version 0.4.0, process 1, identity 0000000000000001)"),
+        with_key("mount on desk:/mnt (version 0.5.0, process 1, identity 0000000000000001)"),
         with_key("mount on desk:/mnt (process 1)"),
         ClientRequest::OpenSession {
             session,
@@ -41,7 +41,7 @@ fn outdated_mount_gets_no_session() {
         assert!(is_refused, "{reply:?}");
     }
     assert!(!mounts().contains("desk"));
-    let reply = client.call(&with_key("mount on desk:/mnt (version 0.5.0, process 1)"));
+    let reply = client.call(&with_key("mount on desk:/mnt (version 0.6.0, process 1)"));
     assert!(matches!(reply, ClientResponse::Session(_)), "{reply:?}");
     assert!(mounts().contains("desk"));
 }

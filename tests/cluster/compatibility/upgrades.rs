@@ -25,7 +25,7 @@ use crate::s3::multipart;
 use crate::setup::machines::{PLUGIN, boot, eventually, invite, run};
 
 /// `scripts/test.sh` names the same commit.
-pub const PREVIOUS: &str = "081ef2f";
+pub const PREVIOUS: &str = "4655065";
 const ZONES: [&str; 3] = ["attic", "cellar", "garage"];
 /// The minimum size of any part but the last.
 const PART_BYTES: usize = 5 << 20;
