@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use quorumfs_machines::Link;
 use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::health::{health, not_ready, texts, wait_healthy};
-use quorumfs_tests::{Cluster, Stopwatch, wait_until};
+use quorumfs_tests::{Cluster, Random, Stopwatch, wait_until};
 use serde_json::Value;
 
 use super::mount::Mount;
@@ -178,6 +178,32 @@ fn idle_single_node_stays_healthy() {
     assert_eq!(not_ready(&cluster, 1), None);
     assert!(cluster.status(1).expect("it answers").writable);
     assert_eq!(health(&cluster, 1)["healthy"], true);
+}
+
+/// Nodes die and return at random moments, and often just when another has returned.
+#[test]
+fn deaths_and_restarts_are_no_partitions() {
+    let sandbox = stage("health-no-partition");
+    let cluster = Cluster::start(&sandbox);
+    let mut random = Random::announced();
+    for _ in 0..24 {
+        let slot = 1 + random.below(3) as usize;
+        if cluster.running().contains(&slot) {
+            cluster.kill(slot);
+        } else {
+            cluster.start_node(slot);
+        }
+        for _ in 0..1 + random.below(25) {
+            std::thread::sleep(Duration::from_secs(1));
+            for observer in cluster.running() {
+                let reply = cluster.http(observer).try_get("/health/status");
+                if let Some(reply) = reply.ok().filter(|reply| reply.status == 200) {
+                    let report: Value = reply.json();
+                    assert!(texts(&report["partitions"]).is_empty(), "{report}");
+                }
+            }
+        }
+    }
 }
 
 #[test]

@@ -227,7 +227,9 @@ impl HealthMonitor {
         // The peer's own probes are noted only once it has an entry.
         self.gossip.lock().entry(member.id).or_default();
         let change = self.context.placement.view.update(member.id, |known| {
-            let health = known.probes.get_or_insert_with(|| PeerHealth::new(now));
+            let health = known
+                .probes
+                .get_or_insert_with(|| PeerHealth::new(now, self.round()));
             health.record(now, outcome)
         });
         let slot = member.id.slot;
@@ -365,6 +367,7 @@ impl HealthMonitor {
             state_age: now.saturating_duration_since(health.since),
             last_error: health.last_error.clone(),
             mean_us: health.times.mean_us(),
+            streak: health.streak(now),
         });
         View {
             results: results.collect(),
@@ -408,6 +411,11 @@ impl HealthMonitor {
             .collect()
     }
 
+    /// Returns the longest time between two probes of a peer while this node runs.
+    fn round(&self) -> Duration {
+        self.interval + REQUEST_TIMEOUT
+    }
+
     /// Returns the age up to which a received view is fresh.
     fn fresh(&self) -> Duration {
         self.interval * FRESH_ROUNDS + 2 * REQUEST_TIMEOUT
@@ -416,8 +424,12 @@ impl HealthMonitor {
     fn merged(&self, now: Instant) -> Merged {
         let mut members = self.context.member_ids();
         members.insert(self.own);
-        let round = self.interval + REQUEST_TIMEOUT;
-        Merged::new(Vec::from_iter(members), self.views(now), self.fresh(), round)
+        Merged::new(
+            members.into_iter().collect(),
+            self.views(now),
+            self.fresh(),
+            self.round(),
+        )
     }
 
     /// Returns the peers' clocks, extrapolated to `now`.

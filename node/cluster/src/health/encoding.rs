@@ -8,6 +8,7 @@ use quorumfs_wire as wire;
 
 use super::merged::{ProbeResult, View};
 use crate::clock::{ClockEstimate, whole_ms};
+use crate::replication::peer_health::Streak;
 use crate::replication::rpc::without_errno;
 
 /// Maximum number of views in one message. It keeps a probe far below the message size limit, even in the
@@ -63,6 +64,8 @@ fn result_to_wire(result: &ProbeResult) -> wire::HealthBelief {
         state_age_ms: whole_ms(result.state_age),
         last_error: result.last_error.clone().unwrap_or_default(),
         mean_us: result.mean_us.unwrap_or_default(),
+        streak_first_ms: whole_ms(result.streak.first_age),
+        streak_last_ms: whole_ms(result.streak.last_age),
     }
 }
 
@@ -78,6 +81,10 @@ fn result_from_wire(result: &wire::HealthBelief) -> Option<ProbeResult> {
         state_age: Duration::from_millis(result.state_age_ms),
         last_error: words(&result.last_error),
         mean_us: (result.mean_us > 0).then_some(result.mean_us),
+        streak: Streak {
+            first_age: Duration::from_millis(result.streak_first_ms),
+            last_age: Duration::from_millis(result.streak_last_ms),
+        },
     })
 }
 
@@ -132,6 +139,10 @@ mod tests {
             state_age: Duration::from_millis(1234),
             last_error: last_error.map(ToString::to_string),
             mean_us,
+            streak: Streak {
+                first_age: Duration::from_millis(1200),
+                last_age: Duration::from_millis(34),
+            },
         };
         let view = View {
             results: vec![

@@ -4,9 +4,9 @@
 //! Nodes exchange and relay views with their probes, so a node also learns the views of nodes that it cannot
 //! reach. Only fresh views count.
 //!
-//! A node that has just died or started can look like a one-way partition. A one-way partition is therefore
-//! reported only if the working direction was confirmed after the other direction failed, and has worked for
-//! a full probe round.
+//! A node that has just died, started or woken up looks like a partition if results of different ages are
+//! compared. A partition is therefore reported only if all probes that show it were made in the same period,
+//! and that period was longer than a probe round.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use quorumfs_api::health::HealthState;
 use quorumfs_proto::NodeId;
 
 use crate::clock::ClockEstimate;
+use crate::replication::peer_health::Streak;
 
 /// One node's probe result for one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,6 +31,8 @@ pub struct ProbeResult {
     pub last_error: Option<String>,
     /// Mean of the latest response times, in microseconds.
     pub mean_us: Option<u64>,
+    /// The probes that confirm the state, with their ages when the view was sent.
+    pub streak: Streak,
 }
 
 /// One node's probe results for all others, and its estimate of its own clock.
@@ -79,10 +82,26 @@ impl Merged {
             .find(|result| result.subject == to)
     }
 
-    /// Returns for how long `from` has found `to` in `state`, if it does.
-    fn finds(&self, from: NodeId, to: NodeId, state: HealthState) -> Option<Duration> {
+    /// If `from` finds `to` in `state`, returns the probes that confirm it, with their present ages.
+    fn finds(&self, from: NodeId, to: NodeId, state: HealthState) -> Option<Streak> {
         let result = self.result(from, to)?;
-        (result.state == state).then(|| result.state_age + self.views[&from].age)
+        let view_age = self.views[&from].age;
+        (result.state == state).then(|| Streak {
+            first_age: result.streak.first_age + view_age,
+            last_age: result.streak.last_age + view_age,
+        })
+    }
+
+    /// Whether all `streaks` exist, and overlap for longer than a round.
+    fn coincide(&self, streaks: &[Option<Streak>]) -> bool {
+        let mut first_age = Duration::MAX;
+        let mut last_age = Duration::ZERO;
+        for streak in streaks {
+            let Some(streak) = streak else { return false };
+            first_age = first_age.min(streak.first_age);
+            last_age = last_age.max(streak.last_age);
+        }
+        first_age > last_age + self.round
     }
 
     /// Returns the slots of the other nodes that find `subject` in `state`.
@@ -105,9 +124,9 @@ impl Merged {
     }
 
     fn one_way(&self, through: NodeId, stuck: NodeId) -> Option<String> {
-        let reached = self.finds(through, stuck, HealthState::Healthy)?;
-        let unreached = self.finds(stuck, through, HealthState::Unhealthy)?;
-        (self.views[&through].age < unreached && reached > self.round).then(|| {
+        let reached = self.finds(through, stuck, HealthState::Healthy);
+        let unreached = self.finds(stuck, through, HealthState::Unhealthy);
+        self.coincide(&[reached, unreached]).then(|| {
             format!(
                 "one-way partition: node {0} reaches node {1}, but node {1} does not reach node {0}",
                 through.slot, stuck.slot
@@ -116,10 +135,16 @@ impl Merged {
     }
 
     fn both_ways(&self, a: NodeId, b: NodeId) -> Option<String> {
-        self.finds(a, b, HealthState::Unhealthy)?;
-        self.finds(b, a, HealthState::Unhealthy)?;
-        let reaches = |from, to| self.finds(from, to, HealthState::Healthy).is_some();
-        let between = self.members.iter().find(|&&c| reaches(c, a) && reaches(c, b))?;
+        let forth = self.finds(a, b, HealthState::Unhealthy)?;
+        let back = self.finds(b, a, HealthState::Unhealthy)?;
+        let between = self.members.iter().find(|&&third| {
+            self.coincide(&[
+                Some(forth),
+                Some(back),
+                self.finds(third, a, HealthState::Healthy),
+                self.finds(third, b, HealthState::Healthy),
+            ])
+        })?;
         Some(format!(
             "node {} and node {} do not reach each other, though node {} reaches both: the network \
              between them is partitioned",
@@ -168,8 +193,8 @@ mod tests {
         }
     }
 
-    /// A result: the peer's slot, its state (`+` healthy, `-` unhealthy, `?` unknown), and the state's age in
-    /// seconds.
+    /// A result: the peer's slot, its state (`+` healthy, `-` unhealthy, `?` unknown), and the seconds for
+    /// which probes have confirmed that state.
     type Told = (u16, char, u64);
 
     /// Merges views of three nodes: observer, age in seconds, results.
@@ -185,6 +210,10 @@ mod tests {
                 state_age: Duration::from_secs(*lasts),
                 last_error: None,
                 mean_us: None,
+                streak: Streak {
+                    first_age: Duration::from_secs(*lasts),
+                    last_age: Duration::ZERO,
+                },
             };
             let view = View {
                 results: results.iter().map(result).collect(),
@@ -247,6 +276,19 @@ mod tests {
             (3, 1, &[(1, '+', 2), (2, '+', 2)]),
         ]);
         assert!(all.partitions().is_empty(), "{:?}", all.partitions());
+    }
+
+    #[test]
+    fn results_of_different_periods_are_not_a_partition() {
+        // Node 2 has missed node 3, and died when that came back.
+        let one_way = merged(&[(3, 0, &[(2, '+', 8)]), (2, 9, &[(3, '-', 60)])]);
+        assert!(one_way.partitions().is_empty(), "{:?}", one_way.partitions());
+        let both_ways = merged(&[
+            (1, 4, &[(2, '+', 99), (3, '+', 8)]),
+            (2, 14, &[(1, '+', 99), (3, '-', 60)]),
+            (3, 0, &[(1, '+', 12), (2, '-', 10)]),
+        ]);
+        assert!(both_ways.partitions().is_empty(), "{:?}", both_ways.partitions());
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! either happens, its state is unknown.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use itertools::Itertools as _;
@@ -30,6 +31,16 @@ pub enum Change {
     BecameUnhealthy(String),
 }
 
+/// The period that consecutive probes with the same outcome span. Nothing is known about the time before or
+/// after it. The default is empty.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Streak {
+    /// The time since the first of these probes.
+    pub first_age: Duration,
+    /// The time since the last of them.
+    pub last_age: Duration,
+}
+
 /// The probe statistics and health state of one peer.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerHealth {
@@ -45,11 +56,15 @@ pub(crate) struct PeerHealth {
     /// The reason for the last failed probe.
     pub last_error: Option<String>,
     pub times: ResponseTimes,
+    /// When the first and the last probe of the latest [`Streak`] ended.
+    streak: Range<Instant>,
+    /// A longer pause between two probes ends a streak, because this node has not run meanwhile.
+    round: Duration,
 }
 
 impl PeerHealth {
-    /// Returns the state at `now`, before any probe.
-    pub fn new(now: Instant) -> PeerHealth {
+    /// Returns the state at `now`, before any probe. Probes normally follow each other within a `round`.
+    pub fn new(now: Instant, round: Duration) -> PeerHealth {
         PeerHealth {
             state: HealthState::Unknown,
             since: now,
@@ -60,6 +75,19 @@ impl PeerHealth {
             last_success: None,
             last_error: None,
             times: ResponseTimes::default(),
+            streak: now..now,
+            round,
+        }
+    }
+
+    /// Returns the latest probes that confirm the state. It is empty while the probes of a healthy peer fail.
+    pub fn streak(&self, now: Instant) -> Streak {
+        if (1..FAILURES_MAX).contains(&self.failures_in_row) {
+            return Streak::default();
+        }
+        Streak {
+            first_age: now.saturating_duration_since(self.streak.start),
+            last_age: now.saturating_duration_since(self.streak.end),
         }
     }
 
@@ -67,6 +95,11 @@ impl PeerHealth {
     pub fn record(&mut self, now: Instant, outcome: Result<Duration, String>) -> Option<Change> {
         self.probes += 1;
         let before = self.state;
+        let has_same_outcome = outcome.is_err() == (self.failures_in_row > 0);
+        if !has_same_outcome || now.saturating_duration_since(self.streak.end) > self.round {
+            self.streak.start = now;
+        }
+        self.streak.end = now;
         self.failing_since = outcome.is_err().then(|| self.failing_since.unwrap_or(now));
         match outcome {
             Ok(time) => {
@@ -158,6 +191,7 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
+    const ROUND: Duration = Duration::from_secs(7);
 
     fn fails(peer: &mut PeerHealth, now: Instant, reason: &str) -> Option<Change> {
         peer.record(now, Err(reason.to_string()))
@@ -166,7 +200,7 @@ mod tests {
     #[test]
     fn three_failures_in_a_row_make_unhealthy_and_one_success_heals() {
         let start = Instant::now();
-        let mut peer = PeerHealth::new(start);
+        let mut peer = PeerHealth::new(start, ROUND);
         assert_eq!(peer.state, HealthState::Unknown);
         assert_eq!(
             peer.record(start + SECOND, Ok(SECOND)),
@@ -195,9 +229,37 @@ mod tests {
     }
 
     #[test]
+    fn a_streak_ends_with_another_outcome_or_a_pause() {
+        let start = Instant::now();
+        let mut peer = PeerHealth::new(start, ROUND);
+        let probes = [
+            (0, true, 0),
+            (5, true, 5),
+            (10, true, 10),
+            // This node was stopped.
+            (40, true, 0),
+            (45, true, 5),
+            (50, false, 0),
+            (55, false, 0),
+            (60, false, 10),
+            (65, true, 0),
+        ];
+        for (second, succeeds, length_s) in probes {
+            let now = start + second * SECOND;
+            peer.record(now, succeeds.then_some(SECOND).ok_or_else(String::new));
+            let streak = peer.streak(now + SECOND);
+            assert_eq!(
+                streak.first_age - streak.last_age,
+                length_s * SECOND,
+                "at {second} s"
+            );
+        }
+    }
+
+    #[test]
     fn failures_that_are_not_in_a_row_do_not_count() {
         let start = Instant::now();
-        let mut peer = PeerHealth::new(start);
+        let mut peer = PeerHealth::new(start, ROUND);
         for round in 0..50u32 {
             let outcome = if round % 3 == 2 {
                 Ok(SECOND)
@@ -212,7 +274,7 @@ mod tests {
     #[test]
     fn unknown_peer_gets_three_attempts() {
         let start = Instant::now();
-        let mut peer = PeerHealth::new(start);
+        let mut peer = PeerHealth::new(start, ROUND);
         fails(&mut peer, start, "refused");
         fails(&mut peer, start, "refused");
         assert_eq!(peer.state, HealthState::Unknown);
@@ -258,10 +320,10 @@ mod tests {
 
     #[test]
     fn a_long_reason_is_cut_between_characters() {
-        let mut peer = PeerHealth::new(Instant::now());
+        let mut peer = PeerHealth::new(Instant::now(), ROUND);
         fails(&mut peer, Instant::now(), &"ä".repeat(150));
         assert_eq!(peer.last_error.as_deref().unwrap().len(), 200);
-        let mut peer = PeerHealth::new(Instant::now());
+        let mut peer = PeerHealth::new(Instant::now(), ROUND);
         fails(&mut peer, Instant::now(), &format!("x{}", "ä".repeat(150)));
         assert_eq!(peer.last_error.as_deref().unwrap().len(), 199);
     }
