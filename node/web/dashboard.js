@@ -52,9 +52,10 @@ function healthSummary({ status, repair, silentSince }) {
   if (silentSince) {
     return { level: 'bad', text: `This node has not responded for ${duration((Date.now() - silentSince) / 1000)}.`, reasons: ['The information below is from its last response.'], others };
   }
-  const { state, sentence, reasons, notices, removed } = status.health;
+  const { state, sentence, reasons, notices, problems, removed } = status.health;
   const lost = repair?.unrepairable_files.length ? [`corrupt files: ${repair.unrepairable_files.slice(0, 100).join(', ')}`] : [];
-  return { level: LEVELS[state], text: sentence, reasons: [...reasons, ...lost, ...notices].map(text => `${capitalized(text)}.`), others: removed ? others : [] };
+  const level = state === 'healthy' && problems.length ? 'warn' : LEVELS[state];
+  return { level, text: sentence, reasons: [...reasons, ...lost, ...notices].map(text => `${capitalized(text)}.`), others: removed ? others : [] };
 }
 
 const healing = report => report.recovery_seconds_to_go == null ? `${bytes(report.bytes_missing)}` : `${bytes(report.bytes_missing)}; ${duration(report.recovery_seconds_to_go)} to go`;

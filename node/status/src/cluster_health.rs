@@ -116,31 +116,24 @@ pub fn assess(mut facts: Facts) -> Assessment {
         .as_ref()
         .map(|hardware| hardware.survival(working))
         .unwrap_or_default();
-    let mut alerts = Vec::from_iter(facts.reasons().iter().map(alert));
-    let reasons = Vec::from_iter(alerts.iter().map(|alert| alert.text.clone()));
+    let mut alerts: Vec<Alert> = facts.reasons().iter().map(alert).collect();
+    let reason_count = alerts.len();
+    alerts.extend(facts.lesser_problems().iter().map(alert));
+    // Every problem is shown to people: as a reason if it degrades the state, and otherwise as a notice.
+    let mut reasons: Vec<String> = alerts.iter().map(|alert| alert.text.clone()).collect();
+    let mut notices = reasons.split_off(reason_count);
+    notices.extend(facts.remarks().iter().map(|text| with_hosts(text, &hosts)));
     let state = match (&facts.obstacle, reasons.is_empty()) {
         (Some(_), _) => ClusterState::Unavailable,
         (None, false) => ClusterState::Degraded,
         (None, true) => ClusterState::Healthy,
     };
-    let hardware = if is_informed {
-        facts.hardware.as_ref()
-    } else {
-        None
-    };
-    let low_space =
-        hardware.and_then(|hardware| hardware.low_space(&facts.members, facts.space_advice.as_deref()));
-    alerts.extend(low_space.iter().chain(&facts.lesser_problems()).map(alert));
     let health = ClusterHealth {
         state,
         sentence: format!("{state:?}: {}.", facts.summary(survives.nodes)),
         reasons,
         problems: alerts.iter().map(Alert::problem).collect(),
-        notices: facts
-            .notices()
-            .iter()
-            .map(|text| with_hosts(text, &hosts))
-            .collect(),
+        notices,
         may_fail: survives.nodes,
         survives,
         removed,
@@ -347,12 +340,15 @@ impl Facts {
             let error = member.report.as_ref()?.said.http_certificate_error.as_ref()?;
             Some(Finding::HttpCertificateUnusable(member.id.slot, error))
         });
-        Vec::from_iter(
-            recovered
-                .into_iter()
-                .chain(self.backup_problems())
-                .chain(certificates),
-        )
+        let hardware = self.hardware.as_ref().filter(|_| self.is_informed());
+        let low_space =
+            hardware.and_then(|hardware| hardware.low_space(&self.members, self.space_advice.as_deref()));
+        low_space
+            .into_iter()
+            .chain(recovered)
+            .chain(self.backup_problems())
+            .chain(certificates)
+            .collect()
     }
 
     /// A node without a leader may have missed the last successes.
@@ -370,11 +366,12 @@ impl Facts {
             .collect()
     }
 
-    fn notices(&self) -> Vec<String> {
-        let mut notices = Vec::from_iter(self.lesser_problems().iter().map(Finding::text));
+    /// Returns the notices that are not problems, and so have no code and cause no notification.
+    fn remarks(&self) -> Vec<String> {
+        let mut notices = Vec::new();
         let running = self.restores.iter().filter(|restore| restore.may_be_running);
         notices.extend(running.map(|restore| Finding::RestoreUnfinished(restore).text()));
-        notices.extend(self.notices.iter().chain(&self.space_advice).cloned());
+        notices.extend(self.notices.iter().cloned());
         // It names no directory, because every token may read the status.
         if self.full_quotas > 0 {
             notices.push(format!(

@@ -169,7 +169,7 @@ pub struct ClusterHealth {
     pub sentence: String,
     /// Why the cluster is not healthy, most serious reason first.
     pub reasons: Vec<String>,
-    /// Informational messages that do not affect the state.
+    /// The texts of the problems that do not affect the state, and then informational messages.
     pub notices: Vec<String>,
     /// Number of additional nodes that the cluster can lose, regardless of which ones fail.
     pub may_fail: usize,
@@ -177,7 +177,7 @@ pub struct ClusterHealth {
     pub survives: Survival,
     /// Whether this node was removed, in which case its view of the cluster is out of date.
     pub removed: bool,
-    /// The reasons, and the other conditions about which an administrator is notified.
+    /// Every condition about which an administrator is notified. Its text is also a reason or a notice.
     pub problems: Vec<Problem>,
 }
 

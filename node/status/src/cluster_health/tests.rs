@@ -206,6 +206,28 @@ fn recovered_files_are_reported_and_leave_the_cluster_well() {
 }
 
 #[test]
+fn every_problem_is_shown_once_as_a_reason_or_a_notice() {
+    for (letters, advice) in [
+        ("ppp", None),
+        ("ppp", Some("delete snapshots")),
+        ("psp", Some("delete")),
+    ] {
+        let mut facts = Facts {
+            recovered_incidents: 1,
+            space_advice: advice.map(String::from),
+            ..facts(letters)
+        };
+        let space = &mut facts.hardware.as_mut().unwrap().space;
+        space.capacity_bytes = 1000;
+        space.fully_replicated_bytes = 80;
+        let health = health_of(facts);
+        assert!(health.problems.iter().any(|problem| problem.code == "space_low"));
+        let texts: Vec<String> = health.problems.into_iter().map(|problem| problem.text).collect();
+        assert_eq!([health.reasons, health.notices].concat(), texts);
+    }
+}
+
+#[test]
 fn a_full_node_is_not_healing() {
     let mut facts = facts("ppppp");
     let report = report_of(&mut facts.members[1]);
