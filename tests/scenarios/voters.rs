@@ -203,6 +203,37 @@ fn p7_dead_voter_is_replaced_across_zones() {
 }
 
 #[test]
+fn a_fifth_member_forces_no_third_replica() {
+    let sandbox = stage("voters-two-replicas");
+    let cluster = Cluster::builder(&sandbox).nodes(5).founders(4).start();
+    let files = some_files(&cluster, "f");
+    set_replicas(&cluster, 1, 2);
+    cluster.start_node(5);
+    wait_for("node 5 has its groups", LIMIT, || {
+        let layout = ask(&cluster, cluster.leader(), "/layout");
+        layout["members"][4]["share"].as_f64() > Some(0.0) && layout["rebalance"].is_null()
+    });
+    wait_replicas(&cluster, 2);
+    cluster.wait_members(&[1, 2, 3], &[4, 5], LIMIT);
+    assert!(ask(&cluster, 1, "/layout")["new_node_bytes_min"].is_null());
+
+    set_replicas(&cluster, 1, 3);
+    cluster.wait_members(&[1, 2, 3, 4, 5], &[], LIMIT);
+    let kept = cluster.http(1).post("/membership/replicas", r#"{"replicas": 2}"#);
+    let kept: Value = kept.expect(&[200]).json();
+    assert!(
+        kept["replica_count"] == 3 && kept["warning"].is_string(),
+        "{kept}"
+    );
+    (1..=2).for_each(|slot| cluster.kill(slot));
+    assert_served(&cluster, 5, &files);
+    wait_for("the members say that no other node may fail", LIMIT, || {
+        let view = ask(&cluster, 5, "/membership");
+        view["failures_tolerated"] == 2 && view["survives"]["nodes"] == 0
+    });
+}
+
+#[test]
 fn third_zone_gets_a_vote() {
     let sandbox = stage("voters-zones");
     let mut builder = Cluster::builder(&sandbox).nodes(4).founders(3);

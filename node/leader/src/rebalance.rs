@@ -78,7 +78,9 @@ impl Outlook {
         previous: Option<Arc<Outlook>>,
     ) -> Arc<Outlook> {
         // The replicas must exist before the voters that need them.
-        let voter_count = voters.len().max(voters::wanted_count(&table, voters.len()));
+        let voter_count = voters
+            .len()
+            .max(voters::wanted_count(&table, replicas, voters.len()));
         let goal = Goal {
             copies: balance::replica_count(&table, replicas, voter_count),
             voters,

@@ -14,6 +14,6 @@ mod step;
 #[cfg(test)]
 mod tests;
 
-pub use self::goal::{Goal, replica_count};
+pub use self::goal::{Goal, newcomer_holds_everything, replica_count};
 pub use self::search::{fresh_target, target};
 pub use self::step::{Conditions, STEP_GROUPS_MAX, lost_replicas, next_step, receivers, transfers};

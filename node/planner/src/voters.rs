@@ -3,6 +3,8 @@
 //! Invariants:
 //! - The number of voters is odd. It depends on which members exist, and never falls because a member is
 //!   silent or out.
+//! - The voters grow only as far as the configured replicas allow, because 2f + 1 voters need f + 1 replicas.
+//!   One more member therefore never takes space by forcing a replica that nobody has asked for.
 //! - At most f of the 2f + 1 voters are witnesses. The others can therefore hold f + 1 replicas, and if all
 //!   data is in one zone, that zone has a majority of the voters.
 //! - The choice is stable: applied to its own result, it changes nothing.
@@ -18,17 +20,22 @@ use quorumfs_proto::layout::{LayoutTable, Participation, Slot};
 use crate::quorum::{ContentQuorum, counts, has_dominant_zone};
 
 /// The voters do not grow beyond this number, because seven would need a fourth replica of each chunk.
-pub const VOTERS_MAX: usize = 5;
+const VOTERS_MAX: usize = 5;
+/// The same with fewer than three replicas. Two data members always keep two, even if one is configured.
+const VOTERS_OF_TWO_REPLICAS_MAX: usize = 3;
 /// Maximum number of voters while the planner is paused. Only voters store data then.
 const PAUSED_VOTERS_MAX: usize = 9;
 
-/// Returns how many voters the cluster should have, if it has `current` voters now.
-pub fn wanted_count(table: &LayoutTable, current: usize) -> usize {
+/// Returns how many voters the cluster should have, if it is set to keep `replicas` and has `current` voters
+/// now.
+pub fn wanted_count(table: &LayoutTable, replicas: u8, current: usize) -> usize {
     let staying = staying(table);
     let mut present = staying.clone();
     present.retain(|slot| table.members[slot].participation == Participation::In);
     let limit = if table.is_paused() {
         PAUSED_VOTERS_MAX
+    } else if replicas < 3 {
+        current.max(VOTERS_OF_TWO_REPLICAS_MAX)
     } else {
         current.max(VOTERS_MAX)
     };
@@ -40,15 +47,16 @@ pub fn wanted_count(table: &LayoutTable, current: usize) -> usize {
 }
 
 /// Returns the voters that the cluster should have if all members that are not out can vote.
-pub fn wanted(table: &LayoutTable, current: &BTreeSet<Slot>) -> BTreeSet<Slot> {
+pub fn wanted(table: &LayoutTable, replicas: u8, current: &BTreeSet<Slot>) -> BTreeSet<Slot> {
     let all = Vec::from_iter(table.members.keys().copied());
-    choose(table, current, &all, wanted_count(table, current.len())).unwrap_or_else(|| current.clone())
+    choose(table, current, &all, wanted_count(table, replicas, current.len()))
+        .unwrap_or_else(|| current.clone())
 }
 
 /// Makes `quorum` also require enough replicas for the [`wanted`] voters.
-pub fn anticipating(mut quorum: ContentQuorum) -> ContentQuorum {
+pub fn anticipating(mut quorum: ContentQuorum, replicas: u8) -> ContentQuorum {
     if let (Some(table), Some(current)) = (&quorum.table, quorum.voter_sets.last()) {
-        let slots = wanted(table, &current.iter().map(|voter| voter.slot).collect());
+        let slots = wanted(table, replicas, &current.iter().map(|voter| voter.slot).collect());
         let node_in = |slot| quorum.members.iter().find(|member| member.slot == slot).copied();
         quorum
             .voter_sets
@@ -151,7 +159,7 @@ mod tests {
     }
 
     fn voters(members: &str, current: &[Slot]) -> Vec<Slot> {
-        Vec::from_iter(wanted(&table(members), &current.iter().copied().collect()))
+        Vec::from_iter(wanted(&table(members), 3, &current.iter().copied().collect()))
     }
 
     #[test]
@@ -163,7 +171,7 @@ mod tests {
             table: Some(table("- - - - -").into()),
         };
         assert!(quorum.is_enough(|node| node.slot <= 2));
-        let quorum = anticipating(quorum);
+        let quorum = anticipating(quorum, 3);
         assert!(!quorum.is_enough(|node| node.slot <= 2) && quorum.is_enough(|node| node.slot <= 3));
     }
 
@@ -174,6 +182,16 @@ mod tests {
         let seven = [1, 2, 3, 4, 5, 6, 7];
         assert_eq!(voters("- - - - - - - - -", &seven), seven);
         assert_eq!(voters("-l - - - - - -", &seven), [2, 3, 4, 5, 6]);
+    }
+
+    #[test]
+    fn two_replicas_allow_three_voters_and_take_no_vote_away() {
+        for replicas in [1, 2] {
+            for members in ["- - - - -", "- - - - -w", "A A B B Cw", "- - - - - - -"] {
+                assert_eq!(wanted_count(&table(members), replicas, 3), 3, "{members}");
+                assert_eq!(wanted_count(&table(members), replicas, 5), 5, "{members}");
+            }
+        }
     }
 
     #[test]
@@ -213,9 +231,10 @@ mod tests {
         for number in (0..8_usize.pow(6)).step_by(97) {
             let words = Vec::from_iter((0..6).map(|at| KINDS[number >> (3 * at) & 7]));
             let table = table(&format!("A {}", words.join(" ")));
-            let chosen = wanted(&table, &[1].into());
+            let replicas = 2 + (number % 2) as u8;
+            let chosen = wanted(&table, replicas, &[1].into());
             assert_eq!(chosen.len() % 2, 1, "{words:?}");
-            assert_eq!(wanted(&table, &chosen), chosen, "{words:?}");
+            assert_eq!(wanted(&table, replicas, &chosen), chosen, "{words:?}");
             let data = table.members.iter().filter(|(_, member)| member.takes_groups());
             let data = data.map(|(slot, _)| *slot).collect();
             assert!(are_enough(&table, &Vec::from_iter(chosen), &data), "{words:?}");

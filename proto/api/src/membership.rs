@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::fields::present;
+use crate::health::Survival;
 
 /// A member of the cluster.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -33,8 +34,11 @@ pub struct MemberView {
 pub struct MembershipView {
     /// The members, sorted by node ID.
     pub members: Vec<MemberView>,
-    /// Number of voters that may fail at the same time.
+    /// Number of voters that may fail at the same time while all members work.
     pub failures_tolerated: usize,
+    /// The further failures that the cluster survives now, as in its health.
+    #[schema(value_type = Survival)]
+    pub survives: Option<Survival>,
     /// The configured number of replicas of each chunk.
     pub replicas: u8,
     /// The effective number of replicas: `replicas`, but at least a majority of the voters and at most the
@@ -47,7 +51,8 @@ pub struct MembershipView {
     /// The reason why a removal is still pending, or null. Without a layout table, only the leader and the
     /// removal request report it.
     pub removal: Option<String>,
-    /// In the response to a removal: how it lowers the replica count or the fault tolerance. Otherwise null.
+    /// How a removal lowers the replica count or the fault tolerance, or why a new replica count has no
+    /// effect. Null in the responses to other requests.
     pub warning: Option<String>,
 }
 
@@ -165,6 +170,9 @@ pub struct LayoutView {
     pub rebalance: Option<RebalanceProgress>,
     /// What happens to the data of each member that is silent or in maintenance.
     pub notices: Vec<String>,
+    /// The space that one more data node without a zone needs so that the capacity does not fall, because it
+    /// would hold a replica of all data. Null if a node of any size would do.
+    pub new_node_bytes_min: Option<u64>,
 }
 
 /// A member's place in the layout.

@@ -16,12 +16,13 @@ use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
 use quorumfs_api::identities::{
     AuthorityView, InvitationRequest, InvitationView, InvitedNode, NewInvitation,
 };
+use quorumfs_api::membership::LayoutView;
 use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::{
     Connection, Node, decode, encoded, files, has_error_code, present, tokens, unless,
 };
 use quorumfs_local::invitation::{Credentials, NodeString, WORKER_PREFIX};
-use quorumfs_local::output::{complain, print, print_json, say, text_table};
+use quorumfs_local::output::{complain, print, print_json, say, size, text_table};
 use quorumfs_local::settings::CA_DIRECTORY;
 use quorumfs_local::system;
 use quorumfs_runtime::invitation::{Invitation, UserInvitation};
@@ -158,7 +159,11 @@ pub fn run(connection: &Connection, wanted: &InviteArgs, json: bool) -> anyhow::
             complain!("--node is ignored, because a new node is invited through this machine's own");
         }
         let _lock = system::lock()?;
-        (nodes(&wanted.ca_dir, &[guest], form)?.concat(), "quorumfs join")
+        let invitation = nodes(&wanted.ca_dir, &[guest], form)?.concat();
+        if !wanted.witness {
+            warn_of_lower_capacity(name);
+        }
+        (invitation, "quorumfs join")
     };
     if json {
         print_json(json!({"invitation": invitation}));
@@ -170,6 +175,23 @@ pub fn run(connection: &Connection, wanted: &InviteArgs, json: bool) -> anyhow::
         say!("{invitation}");
     }
     Ok(())
+}
+
+/// Warns if the node on `host` could lower the capacity. Its size is unknown until it has joined.
+fn warn_of_lower_capacity(host: &str) {
+    // The invitation exists already, so a failure must not keep it from being printed.
+    match local_node::client().and_then(|node| query::<LayoutView>(&node, "/layout")) {
+        Ok(LayoutView {
+            new_node_bytes_min: Some(bytes),
+            ..
+        }) => complain!(
+            "{host} will hold a replica of all data, so the capacity falls if it has less than {} for QuorumFS; \
+             invite a small machine with --witness",
+            size(bytes)
+        ),
+        Ok(_) => {}
+        Err(error) => complain!("cannot tell whether {host} would lower the capacity: {error:#}"),
+    }
 }
 
 /// Returns what the recipient of `invitation` must know.

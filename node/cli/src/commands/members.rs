@@ -14,6 +14,7 @@ use quorumfs_api_client::{Node, present};
 use quorumfs_local::output::{complain, confirm, print, say, text_table};
 
 use super::layout;
+use super::status::survival_line;
 use crate::values::{Setting, whole_seconds};
 
 const REVOCATION: &str = "a node's certificate is revoked with its removal. A stolen node also knows the cluster's \
@@ -71,8 +72,8 @@ pub enum MembersAction {
     },
     /// Set the number of replicas of file data.
     Replicas {
-        /// Number of replicas. The effective number is at least a majority of the voters, and at most the
-        /// nodes that store data.
+        /// Number of replicas. With fewer than three, the voters do not grow beyond three. The effective
+        /// number is at least a majority of the voters, and at most the nodes that store data.
         #[arg(value_parser = value_parser!(u8).range(1..=9))]
         count: u8,
     },
@@ -251,6 +252,9 @@ fn show(membership: MembershipView) {
         membership.failures_tolerated,
         membership.replica_count
     );
+    if let Some(survival) = &membership.survives {
+        say!("{}", survival_line(survival));
+    }
     if let Some(warning) = membership.warning {
         say!("Warning: {warning}");
     }

@@ -262,7 +262,7 @@ fn disk_row(disk: &DiskSummary) -> [String; 7] {
 }
 
 /// Returns the failures that the cluster survives.
-fn survival_line(survival: &Survival) -> String {
+pub fn survival_line(survival: &Survival) -> String {
     let any = |count: usize, noun: &str| match count {
         0 => None,
         1 => Some(format!("any {noun}")),

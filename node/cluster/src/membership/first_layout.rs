@@ -11,6 +11,7 @@ use std::path::Path;
 
 use parking_lot::Mutex;
 use quorumfs_api::membership::check_spellings;
+use quorumfs_metadata::Replicas;
 use quorumfs_planner::voters;
 use quorumfs_proto::layout::{LayoutTable, Slot};
 
@@ -80,7 +81,7 @@ pub(super) fn first_voters(profiles: &[&Profile]) -> Result<BTreeSet<Slot>, Stri
         &table,
         &BTreeSet::new(),
         &preferred,
-        voters::wanted_count(&table, 0),
+        voters::wanted_count(&table, Replicas::DEFAULT.count, 0),
     );
     voters.ok_or_else(|| {
         "all members are witnesses, so none could store data; start at least one without --witness"

@@ -13,6 +13,7 @@ use quorumfs_api::membership::{
     LayoutMember, LayoutView, MaintenanceRequest, RebuildAfterRequest, SetMemberRequest,
 };
 use quorumfs_api::metrics::{HardwareReport, RebalanceFigures};
+use quorumfs_planner::balance::newcomer_holds_everything;
 use quorumfs_proto::layout::{GROUP_COUNT, LayoutTable, Participation};
 use utoipa_axum::routes;
 
@@ -156,7 +157,14 @@ fn layout_view(parts: &Components) -> LayoutView {
             parts.rebalancer.progress()
         },
         notices: parts.rebalancer.notices(),
+        new_node_bytes_min: table.and_then(|table| new_node_bytes_min(parts, table)),
     }
+}
+
+fn new_node_bytes_min(parts: &Components, table: &LayoutTable) -> Option<u64> {
+    let replicas = parts.context.placement.replicas();
+    let voter_count = parts.context.consensus.voters().len();
+    newcomer_holds_everything(table, replicas, voter_count).then(|| parts.space.figures().capacity_bytes)
 }
 
 fn members(parts: &Components, table: &LayoutTable) -> Vec<LayoutMember> {

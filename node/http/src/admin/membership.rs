@@ -82,6 +82,7 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
     Ok(MembershipView {
         members,
         failures_tolerated: consensus.voter_sets().failures_tolerated(),
+        survives: Some(node.health().survives),
         replicas: parts.context.placement.replicas(),
         replica_count: copies,
         copies,
@@ -213,7 +214,14 @@ async fn set_replicas(
     let context = &parts(&node)?.context;
     let is_applied = || context.placement.replicas() == replicas;
     context.consensus.within(LEADER_TIMEOUT, is_applied).await;
-    view(&node).map(Json)
+    let mut view = view(&node)?;
+    if view.replica_count > usize::from(replicas) && view.failures_tolerated > 1 {
+        view.warning = Some(format!(
+            "the cluster keeps its voters, and so needs {} replicas to tolerate {} failures",
+            view.replica_count, view.failures_tolerated
+        ));
+    }
+    Ok(Json(view))
 }
 
 /// Transfers leadership to another voter.

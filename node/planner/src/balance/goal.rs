@@ -28,10 +28,14 @@ impl Goal {
             && (is_enough(new) || !is_enough(old))
     }
 
+    fn wanted_voters(&self, table: &LayoutTable) -> BTreeSet<Slot> {
+        voters::wanted(table, self.copies as u8, &self.voters.iter().copied().collect())
+    }
+
     /// Returns the holders of all groups while the planner is paused: the voters, and other members only if
     /// those are too few.
     pub(super) fn hashed_group(&self, table: &LayoutTable) -> Group {
-        let voters = voters::wanted(table, &self.voters.iter().copied().collect());
+        let voters = self.wanted_voters(table);
         let takes_groups = |slot: &Slot| table.members[slot].takes_groups();
         let mut staying = voters::staying(table);
         staying.sort_by_key(|slot| (!takes_groups(slot), !voters.contains(slot)));
@@ -52,7 +56,7 @@ impl Goal {
         let later_voters = || {
             let mut later = table.without_groups();
             later.members.entry(slot).or_default().participation = Participation::Out;
-            Vec::from_iter(voters::wanted(&later, &self.voters.iter().copied().collect()))
+            Vec::from_iter(self.wanted_voters(&later))
         };
         others.len() >= self.copies
             && (are_enough(table, &self.voters, &others)
@@ -67,10 +71,22 @@ pub fn replica_count(table: &LayoutTable, setting: u8, voter_count: usize) -> us
     let records = table.members.values();
     let storing =
         records.filter(|record| record.weight_bytes() > 0 && record.participation != Participation::Leaving);
+    wanted_replicas(setting, voter_count).min(storing.count()).max(1)
+}
+
+fn wanted_replicas(setting: u8, voter_count: usize) -> usize {
     // A sole voter holds everything, so with one replica a second member would hold nothing and could never
     // take over.
-    let wanted = usize::from(setting).max(voter_count / 2 + 1).max(2);
-    wanted.min(storing.count()).max(1)
+    usize::from(setting).max(voter_count / 2 + 1).max(2)
+}
+
+/// Whether one more data member without a zone would have to hold a replica of every chunk, however small it
+/// is. The capacity then falls to its size.
+pub fn newcomer_holds_everything(table: &LayoutTable, setting: u8, voter_count: usize) -> bool {
+    let mut storing = voters::staying(table);
+    storing.retain(|slot| !table.members[slot].is_witness());
+    let zones: BTreeSet<_> = storing.iter().map(|slot| table.zone_of(*slot)).collect();
+    zones.len() == 1 || storing.len() < wanted_replicas(setting, voter_count)
 }
 
 /// A member, as the search sees it. Members are identified by their position in slot order.

@@ -11,7 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorumfs_proto::layout::{GROUP_COUNT, Group, GroupId, LayoutTable, MemberRecord, Participation, Slot};
 use quorumfs_proto::{ChunkId, SessionId};
 
-use super::{Conditions, Goal, STEP_GROUPS_MAX, fresh_target, next_step, replica_count, target, transfers};
+use super::{
+    Conditions, Goal, STEP_GROUPS_MAX, fresh_target, newcomer_holds_everything, next_step, replica_count,
+    target, transfers,
+};
 
 struct Random(u64);
 
@@ -486,4 +489,28 @@ fn sparing_needs_space_elsewhere() {
         ..goal
     };
     assert!(!alone.can_spare(&cluster.table, 3));
+}
+
+#[test]
+fn a_small_newcomer_lowers_the_capacity_only_if_it_must_hold_everything() {
+    for (members, replicas, must) in [
+        (1, 1, true),
+        (2, 2, false),
+        (2, 3, true),
+        (3, 3, false),
+        (4, 2, false),
+        (4, 5, true),
+    ] {
+        let table = Cluster::equal(members).table;
+        assert_eq!(
+            newcomer_holds_everything(&table, replicas, 3),
+            must,
+            "{members} members, {replicas} replicas"
+        );
+    }
+    let mut cluster = Cluster::equal(3);
+    for slot in 1..=3 {
+        cluster.record(slot).zone = Some("attic".to_string());
+    }
+    assert!(newcomer_holds_everything(&cluster.table, 2, 3));
 }

@@ -144,7 +144,10 @@ fn check_members(site: &Site, view: &View) -> anyhow::Result<()> {
         view.members == &living | &dead && !view.is_changing,
         "the leader has {view:?}"
     );
-    let f = ((living.len() - 1) / 2).min(site.data_slots().len() - 1).min(2);
+    let f_max = if site.replicas.get() < 3 { 1 } else { 2 };
+    let f = ((living.len() - 1) / 2)
+        .min(site.data_slots().len() - 1)
+        .min(f_max);
     // Three voters in three zones are better than five that depend on one zone.
     let zones = BTreeSet::from_iter(
         view.members

@@ -50,8 +50,9 @@ impl MembershipChanges {
     }
 
     pub(super) fn copies_in(&self, table: &LayoutTable) -> usize {
-        let voter_count = voters::wanted_count(table, self.context.consensus.voters().len());
-        replica_count(table, self.context.placement.replicas(), voter_count)
+        let replicas = self.context.placement.replicas();
+        let voter_count = voters::wanted_count(table, replicas, self.context.consensus.voters().len());
+        replica_count(table, replicas, voter_count)
     }
 
     /// Returns the number of replicas that each chunk has once the data is rebalanced.
@@ -66,7 +67,7 @@ impl MembershipChanges {
         if let Some(table) = self.context.placement.enabled_table()
             && slots.iter().all(|slot| table.members.contains_key(slot))
         {
-            slots = voters::wanted(&table, &self.voter_slots());
+            slots = voters::wanted(&table, self.context.placement.replicas(), &self.voter_slots());
         }
         slots
     }

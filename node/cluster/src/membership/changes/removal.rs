@@ -222,7 +222,11 @@ impl MembershipChanges {
         }
         let after = with_leaving(&table, &departing);
         let current = slots_of(&self.context.consensus.voters());
-        let next = Vec::from_iter(voters::wanted(&after, &self.voter_slots()));
+        let next = Vec::from_iter(voters::wanted(
+            &after,
+            self.context.placement.replicas(),
+            &self.voter_slots(),
+        ));
         let tolerated = |voters: &[Slot]| voters.len().saturating_sub(1) / 2;
         let mut losses = Vec::new();
         for (what, from, to) in [

@@ -43,11 +43,12 @@ impl MembershipChanges {
         // After a manual recovery, the table still has the members of the old cluster.
         records.members.retain(|slot, _| members.contains(slot));
         let records = with_leaving(&records, departing);
+        let replicas = self.context.placement.replicas();
         let mut ready = self.able_to_vote();
         if current.iter().any(|voter| departing.contains(&voter.slot)) {
             // The successor need not be complete, because the departing member still has its data.
             ready.sort_by_key(|node| departing.contains(&node.slot));
-            let count = voters::wanted_count(&records, current.len()).min((current.len() - 1) | 1);
+            let count = voters::wanted_count(&records, replicas, current.len()).min((current.len() - 1) | 1);
             let mut next = choose(&records, &current, &ready, count).ok_or_else(|| {
                 unavailable("no other member is running and current enough to take over the vote")
             })?;
@@ -65,7 +66,7 @@ impl MembershipChanges {
             }
             return self.move_towards(table, &current, next, &ready).await;
         }
-        let wished = improvements(&records, &current, &ready);
+        let wished = improvements(&records, replicas, &current, &ready);
         if wished.is_empty() {
             return Ok(());
         }
@@ -84,7 +85,7 @@ impl MembershipChanges {
         };
         ready.retain(|node| current.contains(node) || is_complete(node.slot));
         let mut result = Ok(());
-        for next in improvements(&records, &current, &ready) {
+        for next in improvements(&records, replicas, &current, &ready) {
             result = self.move_towards(table, &current, next, &ready).await;
             if result.is_ok() {
                 break;
@@ -173,13 +174,17 @@ impl MembershipChanges {
 }
 
 /// Returns the sets of voters that would be better than `current`, in the order in which to try them.
-fn improvements(table: &LayoutTable, current: &Voters, ready: &[NodeId]) -> Vec<Voters> {
-    let wanted = voters::wanted_count(table, current.len());
+fn improvements(table: &LayoutTable, replicas: u8, current: &Voters, ready: &[NodeId]) -> Vec<Voters> {
+    let wanted = voters::wanted_count(table, replicas, current.len());
     let mut sets = vec![nodes_in(slots_of(current), current, ready)];
     if wanted < current.len() {
         // Votes that are given up to survive the loss of a zone are kept until the members for that are
         // ready.
-        let ideal = Vec::from_iter(voters::wanted(table, &BTreeSet::from_iter(slots_of(current))));
+        let ideal = Vec::from_iter(voters::wanted(
+            table,
+            replicas,
+            &BTreeSet::from_iter(slots_of(current)),
+        ));
         let is_as_good =
             |next: &Voters| has_dominant_zone(table, &ideal) || !has_dominant_zone(table, &slots_of(next));
         sets.extend(choose(table, current, ready, wanted).filter(is_as_good));

@@ -73,7 +73,8 @@ impl Recovery {
             }
         }
         // This is read after the query, so that a member that has begun to leave meanwhile does not count.
-        let quorum = voters::anticipating(self.context.placement.quorum());
+        let placement = &self.context.placement;
+        let quorum = voters::anticipating(placement.quorum(), placement.replicas());
         holders.retain(|_, holders| quorum.is_enough(|node| holders.contains(node)));
         holders.into_keys().collect()
     }
