@@ -135,3 +135,8 @@ fn data_of_520411e_opens() {
 fn data_of_081ef2f_opens() {
     assert_opens("081ef2f");
 }
+
+#[test]
+fn data_of_4655065_opens() {
+    assert_opens("4655065");
+}
