@@ -25,7 +25,6 @@ use crate::snapshot::SnapshotAction;
 mod arguments;
 mod concerned;
 mod conditions;
-mod piggyback;
 mod signature;
 mod space;
 mod text;

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use quorumfs_proto::call::{ClientResponse, Mutation};
 use quorumfs_proto::command::{Command, Held, IfExists, NewKind, Operation, Privileges, RenameMode, Target};
-use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::{
     ChunkBody, ChunkId, Extent, FsError, InodeNumber, Name, NewChunk, OperationResult, Query, Reply, Sha256,
 };
@@ -64,46 +63,6 @@ fn append(client: &WireClient, lane: u16, inode: InodeNumber, text: &'static str
         operations: vec![operation],
     };
     client.mutation(lane, 1, command)
-}
-
-/// Mounts of 0.5.0 send a creation together with the deferred data of their previous file. They send it
-/// again, alone, if the reply shows that the leader has dropped it.
-#[test]
-fn p4_piggybacked_creation_is_dropped() {
-    let sandbox = stage("p4-creation");
-    let cluster = Cluster::start(&sandbox);
-    let client = WireClient::connect(&cluster.members());
-    let first = inode_of(&client.mutate(&client.operation(0, 1, create_in_root("first", NewKind::File))));
-    let deferred = Operation::DeferredWrite {
-        inode: first,
-        tenure: Tenure {
-            session: client.session(),
-            evictions: 0,
-        },
-        content_version: 1,
-        is_named: true,
-    };
-    let mut mutation = append(&client, 1, first, "data");
-    let write = Operation::Write {
-        inode: Target::Inode(first),
-        extents: mutation.command.operations[0].extents().to_vec(),
-        mtime: None,
-        privileges: Privileges::Keep,
-    };
-    mutation.command.operations = vec![create_in_root("second", NewKind::File), deferred, write];
-    let reply = client.mutate(&mutation);
-    assert!(
-        matches!(&reply, ClientResponse::Outcome(Ok(outcome)) if outcome.results[0] == OperationResult::Done),
-        "{reply:?}"
-    );
-    assert_eq!(client.mutate(&mutation), reply);
-    let alone = client.operation(2, 1, create_in_root("second", NewKind::File));
-    assert_ne!(inode_of(&client.mutate(&alone)), first);
-    let written = client.query(Query::Attributes { inode: first });
-    assert!(
-        matches!(&written, Reply::Attributes(file) if file.size == 4),
-        "{written:?}"
-    );
 }
 
 #[test]

@@ -94,8 +94,8 @@ pub fn make_directory_with(
                 .headers()
                 .get(MODE_HEADER)
                 .and_then(|mode| mode.to_str().ok());
-            // A node of 0.5.0 chooses no mode, and has none to report.
-            Ok(Some(u32::from_str_radix(text.unwrap_or("755"), 8)?))
+            let text = text.context("the node has not reported the mode of the new directory")?;
+            Ok(Some(u32::from_str_radix(text, 8)?))
         }
     }
 }

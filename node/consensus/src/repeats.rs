@@ -10,8 +10,6 @@
 use bytes::Bytes;
 use quorumfs_wire::RaftMessage;
 
-/// The key in the metadata of a response without which a node of 0.5.0 sends every heartbeat in full.
-pub const REPEATS_KEY: &str = "quorumfs-repeats";
 /// The maximum size of a payload that is remembered, so that an idle stream does not keep a batch of entries
 /// in memory.
 const PAYLOAD_BYTES_MAX: usize = 512;

@@ -12,12 +12,11 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRequ
 use parking_lot::Mutex;
 use quorumfs_wire as wire;
 use serde::de::DeserializeOwned;
-use tonic::metadata::MetadataValue;
 use tonic::{Response, Status};
 
 use super::Consensus;
 use super::network::{Addressed, SnapshotHeader, from_wire, to_wire};
-use super::repeats::{Previous, REPEATS_KEY};
+use super::repeats::Previous;
 use super::rescue::rescue_content;
 use super::snapshot::{ReceiveError, Snapshot, SnapshotData, receive_header, receive_rows};
 use super::types::{TypeConfig, Vote, VoterId};
@@ -63,11 +62,7 @@ impl Consensus {
                 answer
             }
         });
-        let mut response = Response::new(answers.boxed());
-        response
-            .metadata_mut()
-            .insert(REPEATS_KEY, MetadataValue::from_static("1"));
-        response
+        Response::new(answers.boxed())
     }
 
     fn respond_to_appends<S>(&self, incoming: S) -> BoxStream<'static, Result<wire::RaftMessage, Status>>

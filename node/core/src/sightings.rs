@@ -16,7 +16,7 @@ use quorumfs_metadata::TokenId;
 use quorumfs_metadata::machines::{Held, USES_MAX};
 use quorumfs_node_cluster::administration::{AdminError, AdminRequest, ask_leader};
 use quorumfs_node_cluster::replication::Context;
-use quorumfs_proto::{Machine, Timestamp, level};
+use quorumfs_proto::{Machine, Timestamp};
 use quorumfs_runtime::tls::fingerprint;
 use quorumfs_runtime::tls::issue::Subject;
 use quorumfs_runtime::{Step, StepResult, this_machine};
@@ -60,7 +60,7 @@ impl Sightings {
         last: Option<Timestamp>,
     ) {
         let is_due = last.is_none_or(|last| is_older(context, last, REFRESH));
-        if is_due && context.feature_level() >= level::USERS && self.used.lock().insert((token, link)) {
+        if is_due && self.used.lock().insert((token, link)) {
             self.has_grown.notify_one();
         }
     }

@@ -148,7 +148,6 @@ impl LeaderCalls {
             }
             return Ok((reply, None));
         }
-        mutation.command.drop_piggyback();
         let command = &mutation.command;
         let unfinished = match &command.operations[..] {
             [Operation::AdministerSnapshots(SnapshotAction::Create(name, _))] => {

@@ -80,7 +80,7 @@ impl ClientState {
             uses_groups: table.is_some(),
             allows_relays: allows_relays && (is_spread || leader_holds_nothing),
             allows_own_relay: allows_relays,
-            returns_digests: parts.context.feature_level() >= quorumfs_proto::level::DIGESTS,
+            returns_digests: true,
         };
         if self.view.as_ref() != Some(&view) && notices.try_send(Notice::Cluster(view.clone())).is_ok() {
             self.view = Some(view);

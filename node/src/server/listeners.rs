@@ -39,7 +39,6 @@ use quorumfs_node_http::metrics::{with_request_metrics, with_s3_metrics};
 use quorumfs_node_http::public_buckets::current_public_buckets;
 use quorumfs_node_http::stopping::until_stopping;
 use quorumfs_node_http::{admin, pages, status};
-use quorumfs_proto::level;
 use quorumfs_runtime::tls::Certificates;
 
 /// The gRPC flow-control windows. With the defaults, 1 MiB messages reach only half the throughput
@@ -186,7 +185,6 @@ pub async fn serve_http(
     let for_purge = node.clone();
     let for_backups = node.clone();
     let for_restores = node.clone();
-    let for_level = node.clone();
     let scheme = if tls.is_some() { "https" } else { "http" };
     let urls = admin::Urls {
         http: format!("{scheme}://{}", config.http),
@@ -207,11 +205,6 @@ pub async fn serve_http(
         public_buckets: Arc::new(move || {
             let node = for_restores.clone();
             Box::pin(async move { current_public_buckets(&node).await })
-        }),
-        feature_level: Arc::new(move || {
-            for_level
-                .parts()
-                .map_or(level::NEWEST, |parts| parts.context.feature_level())
         }),
         request_timeout: Duration::from_millis(config.request_timeout_ms),
         timeouts: limits.timeouts,

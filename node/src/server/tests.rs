@@ -204,8 +204,6 @@ async fn reports_show_a_healthy_node() {
     for expected in ["\nquorumfs_healthy 1\n", "task=\"survey\""] {
         assert!(metrics.contains(expected), "no {expected} in {metrics}");
     }
-    // The workers of 0.5.0 reject a response without this field.
-    assert_eq!(get("/membership").await["copies"], 1);
     stop.send(()).unwrap();
     node.await.unwrap().unwrap();
 }

@@ -44,10 +44,6 @@ pub struct MembershipView {
     /// The effective number of replicas: `replicas`, but at least a majority of the voters and at most the
     /// nodes that store data.
     pub replica_count: usize,
-    /// The same as `replica_count`. Only for the workers of 0.5.0, which reject a response without it.
-    #[serde(default)]
-    #[schema(deprecated)]
-    pub copies: usize,
     /// The reason why a removal is still pending, or null. Without a layout table, only the leader and the
     /// removal request report it.
     pub removal: Option<String>,

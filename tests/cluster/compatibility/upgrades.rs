@@ -241,11 +241,14 @@ impl OldCredentials {
                 json!({"name": "old", "scope": "read", "s3": true, "owner": owner}),
             )
         });
-        let link = http.post("/shares/site/open", "").expect(&[201]).json();
+        let link = http
+            .post("/shares/site/open", r#"{"follow": true}"#)
+            .expect(&[201])
+            .json();
         OldCredentials { plain, owned, link }
     }
 
-    /// They differ only as the upgrade notes say.
+    /// Each reaches what it did before the upgrade.
     fn assert_upgraded(&self, cluster: &Cluster<'_>) {
         let s3 = cluster.s3(2);
         s3.put("/site/open", "second").expect(&[200]);
@@ -278,10 +281,8 @@ fn assert_features_work(cluster: &Cluster<'_>) {
         let settings = json!({"defer_xattrs": defers});
         http.ask("PUT", "/settings", &settings.to_string()).expect(&[204]);
         assert_eq!(ask(cluster, 3, "/settings")["defer_xattrs"], defers);
-        let owned = json!({"name": format!("anna-{slot}"), "scope": "write", "owner": "7:8"});
-        // The old node would not enforce what a new token promises.
-        http.post("/tokens", owned.to_string())
-            .expect(&[if slot == 1 { 409 } else { 201 }]);
+        let owned = json!({"name": format!("owned-{slot}"), "scope": "write", "owner": "7:8"});
+        http.post("/tokens", owned.to_string()).expect(&[201]);
         let removed = cluster.quorumfs(&[slot], &["webhook", "remove"]);
         assert!(removed.status.success(), "{removed:?}");
     }

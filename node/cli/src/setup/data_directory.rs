@@ -13,13 +13,11 @@ use serde::Deserialize;
 pub const DEFAULT: &str = "/var/lib/quorumfs";
 /// The files that a node creates before it has a cluster. The identity comes last, because a node refuses the
 /// others without it.
-const FIRST_FILES: [&str; 8] = [
+const FIRST_FILES: [&str; 7] = [
     "addresses",
     "admin-token",
     "begins-table",
     "history.json",
-    // The draft's name in earlier releases.
-    "history.new",
     "last-program",
     "lock",
     "identity.toml",

@@ -29,7 +29,7 @@ use quorumfs_fs::interrupt::run_interrupted;
 use quorumfs_fs::{Filesystem, Handle, Pending};
 use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::query::TypedQuery;
-use quorumfs_proto::{Attributes, FsError, InodeNumber, XattrName, level};
+use quorumfs_proto::{Attributes, FsError, InodeNumber, XattrName};
 use quorumfs_runtime::ToEnd;
 use tokio::runtime;
 
@@ -104,7 +104,6 @@ impl Caller {
         };
         Ok(Access {
             filesystem,
-            level: (node.feature_level)(),
             timeout: node.request_timeout,
             seen: Arc::default(),
             is_building: false,
@@ -119,8 +118,6 @@ impl Caller {
 pub(crate) struct Access {
     pub(crate) caller: Caller,
     filesystem: Arc<Filesystem<Client>>,
-    /// The feature level when the request began.
-    level: u32,
     pub(crate) timeout: Duration,
     seen: Arc<Mutex<Seen>>,
     /// See [`Access::building`].
@@ -224,12 +221,6 @@ impl Access {
     async fn ask<A: Send + 'static>(&self, query: TypedQuery<A>) -> Result<A, CallError> {
         self.call(|filesystem| async move { filesystem.metadata().ask(query).await })
             .await
-    }
-
-    /// Whether the leader takes part in the checks. During a rolling upgrade it does not, and the nodes of
-    /// the previous release check nothing.
-    fn has_actors(&self) -> bool {
-        (self.caller.service.node.feature_level)() >= level::ACTORS
     }
 }
 

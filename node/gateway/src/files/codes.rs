@@ -165,7 +165,6 @@ error_codes! {
     TooManySnapshots "too_many_snapshots" CONFLICT,
     TooManyTokens "too_many_tokens" CONFLICT,
     TooManyUsers "too_many_users" CONFLICT,
-    UpgradeIncomplete "upgrade_incomplete" CONFLICT,
     Unavailable "unavailable" SERVICE_UNAVAILABLE,
     UncommittedChanges "uncommitted_changes" CONFLICT,
     UploadUnderWay "upload_under_way" CONFLICT,

@@ -136,8 +136,6 @@ pub struct RestState {
     pub purge_obstacle: Arc<dyn Fn() -> Option<String> + Send + Sync>,
     /// Returns the facts for a backup of a directory after all committed changes, if this node can read them.
     pub backup_facts: Arc<dyn Fn(InodeNumber) -> BoxFuture<'static, Option<BackupFacts>> + Send + Sync>,
-    /// Returns the feature level of the cluster, as far as this node has applied it.
-    pub feature_level: Arc<dyn Fn() -> u32 + Send + Sync>,
     /// Returns the public buckets.
     pub public_buckets: PublicBucketSource,
     /// The time for which a request waits for a quorum ([`REQUEST_TIMEOUT`]).

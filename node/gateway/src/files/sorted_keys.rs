@@ -41,7 +41,7 @@ pub(super) async fn sorted_keys(
     access: &Access,
     directory: &Attributes,
 ) -> Result<Option<Arc<SortedKeys>>, ApiError> {
-    if directory.size < ENTRIES_MIN || directory.inode.is_list() || !access.can_look_up_all() {
+    if directory.size < ENTRIES_MIN || directory.inode.is_list() {
         return Ok(None);
     }
     let cache = Arc::clone(&access.caller.service.sorted_keys);

@@ -96,7 +96,6 @@ async fn without_a_client_the_reason_is_reported() {
         status: Arc::new(|| json!({ "writable": false, "reason": REASON })),
         purge_obstacle: Arc::new(|| None),
         backup_facts: Arc::new(|_| Box::pin(async { None })),
-        feature_level: Arc::new(|| quorumfs_proto::level::NEWEST),
         public_buckets: Arc::new(|| Box::pin(async { None })),
         request_timeout: Duration::from_secs(2),
     });

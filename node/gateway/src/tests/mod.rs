@@ -101,7 +101,6 @@ fn rest_state(
         status: Arc::new(|| json!({ "writable": true, "node": 1 })),
         purge_obstacle: Arc::new(|| None),
         backup_facts: Arc::new(|_| Box::pin(async { Some(BackupFacts::default()) })),
-        feature_level: Arc::new(|| quorumfs_proto::level::NEWEST),
         public_buckets: Arc::new(|| Box::pin(async { None })),
         request_timeout,
     }

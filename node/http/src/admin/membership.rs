@@ -61,7 +61,6 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
     voters.retain(|voter| applied.iter().all(|set| set.contains(voter)));
     let changes = &parts.membership_changes;
     let wanted = changes.wanted_voters();
-    let copies = changes.wanted_copies();
     let mut members: Vec<MemberView> = consensus
         .members()
         .into_iter()
@@ -84,8 +83,7 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
         failures_tolerated: consensus.voter_sets().failures_tolerated(),
         survives: Some(node.health().survives),
         replicas: parts.context.placement.replicas(),
-        replica_count: copies,
-        copies,
+        replica_count: changes.wanted_copies(),
         removal: if is_removed {
             None
         } else {

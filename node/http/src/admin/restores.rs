@@ -14,12 +14,11 @@ use quorumfs_node_core::token_text::parse_token_id;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{decode_names, encode_path, joined};
+use quorumfs_proto::FsError;
 use quorumfs_proto::limits::NAME_BYTES_MAX;
-use quorumfs_proto::{FsError, level};
 use utoipa_axum::routes;
 
 use super::leader::{call_leader, confirmed_view};
-use super::tokens::require_level;
 use super::{RequestBody, parts, refusal};
 
 pub(super) fn routes() -> super::Routes {
@@ -65,7 +64,7 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<UnfinishedRestor
     responses(
         (status = 204, description = "The state was recorded"),
         errors::InvalidRequest,
-        (status = 409, description = "Too many restores are unfinished, or not all nodes are upgraded"),
+        (status = 409, description = "Too many restores are unfinished"),
         errors::NoLeader,
     )
 )]
@@ -73,7 +72,6 @@ async fn update(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Stat
     let update: RestoreUpdate = json_body(body, r#"{"path": "projects", "attempt": null}"#)?;
     let attempt = update.attempt.map(checked).transpose()?;
     let request = AdminRequest::SetRestore(decode_names(&update.path)?, attempt);
-    require_level(parts(&node)?, level::RESTORES, "cannot record a restore").await?;
     match call_leader(&node, request).await? {
         Ok(_) => Ok(StatusCode::NO_CONTENT),
         Err(FsError::NoSpace) => Err(ErrorCode::TooManyRestores

@@ -24,7 +24,7 @@ use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body_or_none;
 use quorumfs_node_gateway::files::{Gateway, Rights, names_of};
 use quorumfs_node_gateway::rest::share::{Share, ShareKind};
-use quorumfs_proto::{FsError, Timestamp, level};
+use quorumfs_proto::{FsError, Timestamp};
 use utoipa_axum::routes;
 
 use super::{RequestBody, Urls, parts, refusal, tokens};
@@ -84,12 +84,6 @@ async fn create(
         return Err(ErrorCode::InvalidParameter.because("an upload link must accept at least one byte"));
     }
     let (kind, shared) = (gateway.find_shared(&path, rights, request.upload_bytes.is_some())).await?;
-    tokens::require_level(
-        parts(&node)?,
-        level::USERS,
-        "would not enforce the limits of this link",
-    )
-    .await?;
     let password = match &request.password {
         Some(password) => Some(authorizer.passwords.hash(password, None).await?),
         None => None,

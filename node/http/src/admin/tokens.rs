@@ -21,11 +21,11 @@ use quorumfs_metadata::people::{Holding, People};
 use quorumfs_metadata::{ClusterKey, MountToken, Token, TokenId, TokenScope, View};
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::scope::{self, Owner};
-use quorumfs_proto::{FsError, InodeNumber, Name, Sha256, Timestamp, level};
+use quorumfs_proto::{FsError, InodeNumber, Name, Sha256, Timestamp};
 use quorumfs_runtime::mount_string::MountString;
 use utoipa_axum::routes;
 
-use super::leader::{call_leader, confirmed_view, key_and_view, retry_within};
+use super::leader::{call_leader, confirmed_view, key_and_view};
 use super::provenance::{Creator, creators};
 use super::token_views::{all_tokens, as_created, link_view, live_links, passwords, token_view};
 use super::{RequestBody, Urls, blocking, parts, refusal};
@@ -95,21 +95,6 @@ async fn list(
         Ok(all)
     });
     listed.await?.map(Json).map_err(refusal)
-}
-
-/// Fails during a rolling upgrade, while the cluster is below the level `needed`. `lack` says what an older
-/// release cannot do.
-pub(super) async fn require_level(parts: &Components, needed: u32, lack: &str) -> Result<(), ApiError> {
-    // The leader raises the level shortly after the last member of a new or upgraded cluster has started.
-    let retry = retry_within(APPLY_TIMEOUT);
-    while confirmed_view(parts).await?.feature_level() < needed {
-        if !retry.again().await {
-            return Err(ErrorCode::UpgradeIncomplete
-                .because(format!("a node may still run a release that {lack}"))
-                .hint("start and upgrade all nodes first; `quorumfs status` shows their versions"));
-        }
-    }
-    Ok(())
 }
 
 /// Returns the directories whose mount tokens have all been revoked.
@@ -296,14 +281,6 @@ async fn store_token(
     let owner = owner.map_err(|reason| ErrorCode::InvalidOwner.because(reason))?;
     if request.mount {
         return create_mount_token(node, text, token, owner).await;
-    }
-    if token.scope < TokenScope::Admin {
-        require_level(
-            parts(node)?,
-            level::ACTORS,
-            "would not enforce the limits of this token",
-        )
-        .await?;
     }
     let limited = token.scope < TokenScope::Admin
         && request.directory.is_none_or(|path| path.is_empty())

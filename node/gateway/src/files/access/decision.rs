@@ -246,16 +246,14 @@ impl<'a> Decision<'a> {
         if found.uid != user.uid {
             acl = Some(AclDigest::of(self.access.access_acl(&found).await?.as_ref()));
         }
-        if self.access.has_actors() {
-            let Attributes { mode, uid, gid, .. } = found;
-            let owner = Owner { uid, gid };
-            self.add(Operation::Require(Condition::Permissions {
-                inode,
-                mode,
-                owner,
-                acl,
-            }));
-        }
+        let Attributes { mode, uid, gid, .. } = found;
+        let owner = Owner { uid, gid };
+        self.add(Operation::Require(Condition::Permissions {
+            inode,
+            mode,
+            owner,
+            acl,
+        }));
         Ok(Some(found))
     }
 

@@ -19,7 +19,7 @@ use quorumfs_proto::query::{DirectoryPage, EntryDetail, PastQuery, TypedQuery};
 use quorumfs_proto::quota::Quota;
 use quorumfs_proto::snapshot::{DeletedEntries, Version};
 use quorumfs_proto::{
-    Acl, Attributes, FileKind, FsError, InodeNumber, Name, Query, SymlinkTarget, XattrName, level,
+    Acl, Attributes, FileKind, FsError, InodeNumber, Name, Query, SymlinkTarget, XattrName,
 };
 use quorumfs_text::printable;
 
@@ -69,7 +69,7 @@ impl Access {
 
     /// Fails if a mount has one of `files` locked or open for writing. Each has its path, for the message.
     pub(crate) async fn require_unused(&self, files: &[(InodeNumber, String)]) -> Result<(), ApiError> {
-        if files.is_empty() || (self.caller.service.node.feature_level)() < level::RESTORES {
+        if files.is_empty() {
             return Ok(());
         }
         let query = Query::file_user(Vec::from_iter(files.iter().map(|(inode, _)| *inode)));
@@ -291,11 +291,6 @@ impl Access {
             .await
     }
 
-    /// Whether every possible leader answers [`Access::lookup_all`].
-    pub(crate) fn can_look_up_all(&self) -> bool {
-        (self.caller.service.node.feature_level)() >= level::SUBTREES
-    }
-
     /// Returns the entries with these `names` as [`Access::page`] would.
     pub(crate) async fn lookup_all(
         &self,
@@ -338,7 +333,7 @@ impl Access {
             }
             _ => rights.granted_depth(),
         };
-        let user = rights.user().filter(|_| self.has_actors()).cloned();
+        let user = rights.user().cloned();
         let reader = user.map(|user| KeyReader { user, granted_depth });
         if reader.is_none() && rights.is_restricted() && !query.path.is_empty() {
             self.object(query.from, query.path.clone()).await?;
@@ -377,20 +372,15 @@ impl Access {
     ) -> Result<Bytes, CallError> {
         let (handle, length) = (file.handle, (range.end - range.start) as u32);
         let progress = self.filesystem.cluster().read_progress();
-        let may_differ = self.level >= level::GROWING_FILES;
-        let versions = version..=if may_differ { u64::MAX } else { version };
         let reading = self.call_while(progress, |filesystem| async move {
             filesystem
-                .read_version(handle, versions, range.start, length, ahead)
+                .read_version(handle, version..=u64::MAX, range.start, length, ahead)
                 .await
         });
         let bytes = reading.await?;
         let now = file.attributes().map_err(CallError::Rejected)?;
         // This follows the read, so it also holds for the version that was read.
-        if may_differ
-            && now.content_version != version
-            && !self.ask(Query::unchanged(now.inode, version, range)).await?
-        {
+        if now.content_version != version && !self.ask(Query::unchanged(now.inode, version, range)).await? {
             return Err(CallError::Rejected(FsError::Stale));
         }
         Ok(bytes)

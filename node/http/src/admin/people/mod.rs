@@ -19,7 +19,6 @@ use quorumfs_node_core::people::{rules, update};
 use quorumfs_node_core::token_text::TokenText;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::json_body;
-use quorumfs_proto::level;
 use quorumfs_proto::scope::Owner;
 use tokio::sync::{Mutex, MutexGuard};
 use utoipa_axum::router::UtoipaMethodRouterExt as _;
@@ -27,7 +26,7 @@ use utoipa_axum::routes;
 
 use super::leader::{call_leader, confirmed_view};
 use super::token_views::live_links;
-use super::tokens::{directory, require_level};
+use super::tokens::directory;
 use super::{RequestBody, blocking, parts, refusal};
 use crate::people::user_view;
 
@@ -45,7 +44,6 @@ pub(super) fn routes() -> super::Routes {
 /// Returns the present users and groups, and the turn to add one. Two requests would choose the same ID.
 async fn begin_addition(parts: &Components) -> Result<(Arc<People>, MutexGuard<'static, ()>), ApiError> {
     static TURN: Mutex<()> = Mutex::const_new(());
-    require_level(parts, level::USERS, "knows no users").await?;
     let turn = TURN.lock().await;
     Ok((confirmed_view(parts).await?.people(), turn))
 }
