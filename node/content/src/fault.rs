@@ -11,10 +11,9 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use mea::latch::Latch;
+use tokio::sync::SetOnce;
 
 use super::error::Stopped;
 use super::segment::drop_cached;
@@ -23,9 +22,7 @@ use super::segment::drop_cached;
 /// hanging one.
 #[derive(Debug)]
 pub struct Fault {
-    first: OnceLock<Stopped>,
-    /// Opens when `first` is set.
-    failed: Latch,
+    first: SetOnce<Stopped>,
     /// The file for [`Fault::detect_read_only`]; `None` if the store is useless without writes.
     marker: Option<PathBuf>,
     /// Keeps the marker's inode and path in the kernel's memory, so that opening it never wakes a sleeping
@@ -44,8 +41,7 @@ impl Fault {
             marker: marker.map(Path::to_path_buf),
             _pinned_marker: marker.and_then(|marker| File::open(marker).ok()),
             is_read_only: AtomicBool::new(false),
-            first: OnceLock::new(),
-            failed: Latch::new(1),
+            first: SetOnce::new(),
             steps: AtomicU64::new(0),
             #[cfg(test)]
             fail_flushes: AtomicBool::new(false),
@@ -83,7 +79,7 @@ impl Fault {
             && error.kind() == io::ErrorKind::ReadOnlyFilesystem
         {
             self.is_read_only.store(true, Ordering::SeqCst);
-            self.stop(|| Stopped::because("write to", marker, &error));
+            self.stop(Stopped::because("write to", marker, &error));
             // A filesystem also becomes read-only when its device is gone. The next read of the marker must
             // reveal that.
             if let Ok(file) = File::open(marker) {
@@ -104,8 +100,7 @@ impl Fault {
 
     /// Waits for the first failure.
     pub async fn failure(&self) -> Stopped {
-        self.failed.wait().await;
-        self.first.get().expect("set before the latch opens").clone()
+        self.first.wait().await.clone()
     }
 
     /// Flushes `file`.
@@ -126,7 +121,7 @@ impl Fault {
 
     /// Records that a file in use does not exist any more.
     pub fn files_gone(&self, path: &Path) -> Stopped {
-        self.stop(|| Stopped {
+        self.stop(Stopped {
             reason: format!("{} was removed while it was in use", path.display()).into(),
             files_gone: true,
         })
@@ -145,14 +140,14 @@ impl Fault {
             return self.check();
         };
         self.detect_read_only();
-        Err(self.stop(|| Stopped::because(action, path, &source)))
+        Err(self.stop(Stopped::because(action, path, &source)))
     }
 
     /// Records `reason` if it is the first, and returns the first one.
-    fn stop(&self, reason: impl FnOnce() -> Stopped) -> Stopped {
-        let first = self.first.get_or_init(reason).clone();
-        self.failed.count_down();
-        first
+    fn stop(&self, reason: Stopped) -> Stopped {
+        // An earlier failure stays.
+        let _ = self.first.set(reason.clone());
+        self.first.get().cloned().unwrap_or(reason)
     }
 
     fn sync_data(&self, file: &File) -> io::Result<()> {

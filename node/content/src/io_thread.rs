@@ -8,8 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc;
 use std::thread::JoinHandle;
 
-use mea::oneshot;
-use mea::semaphore::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::error::ContentError;
 use super::writer::SegmentWriter;
@@ -61,8 +60,9 @@ impl IoThread {
     /// Writes `chunk`. It is durable when the call returns.
     pub async fn put(&self, chunk: Chunk) -> Result<(), ContentError> {
         let admission = Arc::clone(&self.admission)
-            .acquire_owned(chunk.payload().len())
-            .await;
+            .acquire_many_owned(chunk.length())
+            .await
+            .map_err(|_| stopped())?;
         let (done, answer) = oneshot::channel();
         self.send(Job::Put(Put {
             chunk,
@@ -76,7 +76,8 @@ impl IoThread {
     pub fn flush(&self) -> Result<(), ContentError> {
         let (done, answer) = oneshot::channel();
         self.send(Job::Flush { done: Some(done) })?;
-        futures::executor::block_on(answer.into_future()).map_err(|_| stopped())?
+        // On a runtime's thread, a task that has used up its budget would be woken only after it has yielded.
+        futures::executor::block_on(tokio::task::unconstrained(answer)).map_err(|_| stopped())?
     }
 
     /// Requests a flush without waiting for it.
