@@ -133,8 +133,8 @@ pub enum FileState {
     Healthy,
     /// Some replicas were corrupt or missing; intact ones have been written.
     Repaired,
-    /// Some replicas are still corrupt or missing, or could not be examined, but every chunk has an intact
-    /// replica.
+    /// Some replicas are still corrupt or missing, or could not be examined. Every chunk has an intact
+    /// replica, or may have one on a node that responds but cannot examine it yet.
     Degraded,
     /// At least one chunk has no intact replica on any reachable node.
     Damaged,
@@ -153,7 +153,7 @@ pub enum ReplicaState {
     Elsewhere,
     /// The replica is corrupt.
     Corrupt,
-    /// The replica could not be examined: the node did not respond, or is stopping.
+    /// The replica could not be examined: the node did not respond, is stopping, or is opening a disk.
     Unknown,
 }
 

@@ -7,7 +7,7 @@ use itertools::Itertools as _;
 use quorumfs_api::healing::{FileResult, FileState, NodeResult, VerifyRequest};
 use quorumfs_api_client::{Node, decode};
 use quorumfs_local::exit_codes::attention_if;
-use quorumfs_local::output::say;
+use quorumfs_local::output::{printable, say};
 use quorumfs_local::progress;
 
 #[derive(Debug, Args)]
@@ -68,6 +68,7 @@ fn add(totals: &mut Vec<NodeResult>, nodes: Vec<NodeResult>) {
         total.missing += found.missing;
         total.unknown += found.unknown;
         total.repaired += found.repaired;
+        total.error = total.error.take().or(found.error);
     }
 }
 
@@ -81,14 +82,19 @@ fn line(copies: &NodeResult) -> String {
     ];
     let shown = counts.iter().filter(|(count, _)| *count > 0);
     let shown = shown.map(|(count, what)| format!("{count} {what}")).join(", ");
+    let why = copies
+        .error
+        .as_ref()
+        .map(|error| format!(" ({})", printable(error)));
     format!(
-        "node {}: {}",
+        "node {}: {}{}",
         copies.slot,
         if shown.is_empty() {
             "no replicas assigned"
         } else {
             &shown
-        }
+        },
+        why.unwrap_or_default()
     )
 }
 
@@ -97,7 +103,7 @@ fn sentence(state: FileState) -> &'static str {
         FileState::Healthy => "All replicas are healthy.",
         FileState::Repaired => "Some replicas were corrupt or missing, and have been repaired.",
         FileState::Degraded => {
-            "Some replicas are still corrupt or missing, or could not be checked; the others are healthy."
+            "Some replicas are still corrupt or missing, or could not be checked; any others are healthy."
         }
         FileState::Damaged => "Part of the file has no healthy replica on any reachable node.",
     }
@@ -123,6 +129,16 @@ mod tests {
         add(&mut totals, vec![found(2, 3, 1)]);
         assert_eq!(line(&totals[0]), "node 1: 2 healthy");
         assert_eq!(line(&totals[1]), "node 2: 4 healthy, 2 missing, 2 repaired");
+        let opening = NodeResult {
+            unknown: 3,
+            error: Some("the disk /a is still opening".into()),
+            ..found(1, 0, 0)
+        };
+        add(&mut totals, vec![opening]);
+        assert_eq!(
+            line(&totals[0]),
+            "node 1: 2 healthy, 3 not checked (the disk /a is still opening)"
+        );
         assert!(FileState::Damaged > FileState::Repaired);
     }
 }

@@ -45,6 +45,9 @@ struct Wanted {
     known_to: u64,
 }
 
+/// What a member has said about a replica, or why it could not be asked.
+type Verdict = Result<ReplicaCheck, String>;
+
 impl Repair {
     /// Makes every member verify its replicas of the file at `path`, starting at offset `from`, and waits for
     /// any repairs. `shown` is the path to display in the result.
@@ -103,18 +106,18 @@ impl Repair {
     }
 
     /// Queries `member` for the state of its replicas of `ids`.
-    async fn ask(self: &Arc<Self>, member: &Member, ids: &[ChunkId]) -> Vec<ReplicaCheck> {
+    async fn ask(self: &Arc<Self>, member: &Member, ids: &[ChunkId]) -> Vec<Verdict> {
         let mut verdicts = Vec::with_capacity(ids.len());
         for page in ids.chunks(VERIFY_IDS_MAX) {
             if member.id == self.context.consensus.id() {
-                verdicts.extend(self.verify_own(page.to_vec()).await);
+                verdicts.extend(self.verify_own(page.to_vec()).await.into_iter().map(Ok));
                 continue;
             }
             match self.context.peers.verify(member, page).await {
-                Ok(said) => verdicts.extend(said),
+                Ok(said) => verdicts.extend(said.into_iter().map(Ok)),
                 Err(error) => {
                     // Skip the remaining pages, which would fail too.
-                    verdicts.resize(ids.len(), ReplicaCheck::Unknown(error));
+                    verdicts.resize(ids.len(), Err(error));
                     return verdicts;
                 }
             }
@@ -127,9 +130,10 @@ impl Repair {
     async fn wait_for_repairs(
         self: &Arc<Self>,
         member: &Member,
-        said: impl Iterator<Item = (&ChunkId, &ReplicaCheck)>,
+        said: impl Iterator<Item = (&ChunkId, &Verdict)>,
     ) -> BTreeSet<ChunkId> {
-        let bad = said.filter(|(_, check)| matches!(check, ReplicaCheck::Missing | ReplicaCheck::Corrupt(_)));
+        let bad =
+            said.filter(|(_, check)| matches!(check, Ok(ReplicaCheck::Missing | ReplicaCheck::Corrupt(_))));
         let mut open = Vec::from_iter(bad.map(|(id, _)| *id));
         let mut repaired = BTreeSet::new();
         let retry = Retry::every(REPAIR_TICK).within(REPAIR_WAIT);
@@ -191,7 +195,7 @@ fn file_result(
     shown: &str,
     wanted: &Wanted,
     members: &[Member],
-    said: &[Vec<ReplicaCheck>],
+    said: &[Vec<Verdict>],
     repaired: &[BTreeSet<ChunkId>],
     belongs: impl Fn(ChunkId, NodeId) -> bool,
 ) -> FileResult {
@@ -207,24 +211,25 @@ fn file_result(
     for (at, (id, file_offset, length)) in wanted.chunks.iter().enumerate() {
         let mut replica_results = Vec::with_capacity(members.len());
         let mut good = false;
+        let mut may_be_good = false;
         for (((member, verdicts), repaired), node) in members.iter().zip(said).zip(repaired).zip(&mut nodes) {
             let repaired = repaired.contains(id);
             let belongs = belongs(*id, member.id);
             let (state, detail) = match &verdicts[at] {
-                ReplicaCheck::Healthy => {
+                Ok(ReplicaCheck::Healthy) => {
                     node.healthy += 1;
                     (ReplicaState::Healthy, None)
                 }
-                ReplicaCheck::Missing if !belongs => (ReplicaState::Elsewhere, None),
-                ReplicaCheck::Missing => {
+                Ok(ReplicaCheck::Missing) if !belongs => (ReplicaState::Elsewhere, None),
+                Ok(ReplicaCheck::Missing) => {
                     node.missing += 1;
                     (ReplicaState::Missing, None)
                 }
-                ReplicaCheck::Corrupt(what) => {
+                Ok(ReplicaCheck::Corrupt(what)) => {
                     node.corrupt += 1;
                     (ReplicaState::Corrupt, Some(what.clone()))
                 }
-                ReplicaCheck::Unknown(why) => {
+                Ok(ReplicaCheck::Unknown(why)) | Err(why) => {
                     node.unknown += 1;
                     node.error = Some(why.clone());
                     (ReplicaState::Unknown, node.error.clone())
@@ -237,6 +242,8 @@ fn file_result(
             not_healthy |= repaired || matches!(state, ReplicaState::Missing | ReplicaState::Corrupt);
             not_repaired |= belongs && !is_good;
             good |= is_good;
+            // A node that responds but cannot tell, as while a disk opens, is no evidence of damage.
+            may_be_good |= matches!(verdicts[at], Ok(ReplicaCheck::Unknown(_)));
             replica_results.push(ReplicaResult {
                 slot: member.id.slot,
                 state,
@@ -244,7 +251,8 @@ fn file_result(
                 repaired,
             });
         }
-        damaged |= !good;
+        not_repaired |= !good;
+        damaged |= !good && !may_be_good;
         chunks.push(ChunkVerdict {
             chunk: id.to_string(),
             file_offset: *file_offset,
@@ -323,11 +331,13 @@ mod tests {
         let members = [member(1), member(2), member(3)];
         let wanted = wanted(2);
         let first = wanted.chunks[0].0;
-        let healthy = ReplicaCheck::Healthy;
-        let corrupt = ReplicaCheck::Corrupt("a block".into());
-        let unknown = ReplicaCheck::Unknown("down".into());
-        let assess = |second: [ReplicaCheck; 2], of_first: &ReplicaCheck, repaired: bool| {
-            let third = vec![ReplicaCheck::Missing, ReplicaCheck::Missing];
+        let healthy = Ok(ReplicaCheck::Healthy);
+        let corrupt = Ok(ReplicaCheck::Corrupt("a block".into()));
+        let missing = Ok(ReplicaCheck::Missing);
+        let unknown = Err("down".to_string());
+        let opening = Ok(ReplicaCheck::Unknown("opening".into()));
+        let assess = |second: [Verdict; 2], of_first: &Verdict, repaired: bool| {
+            let third = vec![missing.clone(); 2];
             let said = [vec![of_first.clone(), healthy.clone()], second.to_vec(), third];
             let repaired = [
                 BTreeSet::new(),
@@ -350,7 +360,10 @@ mod tests {
         let degraded = assess([unknown.clone(), unknown.clone()], &healthy, false);
         assert_eq!(degraded.state, FileState::Degraded);
         assert_eq!(degraded.nodes[1].error.as_deref(), Some("down"));
-        let damaged = assess([corrupt.clone(), healthy.clone()], &ReplicaCheck::Missing, false);
+        let damaged = assess([corrupt.clone(), healthy.clone()], &missing, false);
         assert_eq!(damaged.state, FileState::Damaged);
+        for (second, expected) in [(unknown, FileState::Damaged), (opening, FileState::Degraded)] {
+            assert_eq!(assess([second, healthy.clone()], &missing, false).state, expected);
+        }
     }
 }
