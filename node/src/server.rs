@@ -2,13 +2,13 @@
 //!
 //! The gRPC and HTTP services start before the node knows its cluster. They serve `Hello`, `Discover` and
 //! `/status` immediately, and reject other requests with the reason. Once the cluster is known, the node
-//! opens the stores in its data directory, starts Raft, and sets [`Node::parts`]. Its added disks come into
-//! service later.
+//! opens the metadata, starts Raft, and sets [`Node::parts`]. Its chunk stores may come into service later.
 
 mod abandoned_uploads;
 mod assembly;
 mod check;
 mod first_log;
+mod home_store;
 mod listeners;
 mod log_only;
 mod own_client;
@@ -30,6 +30,7 @@ use tracing::info;
 
 use self::assembly::{OpenState, assemble};
 use self::first_log::begin_log;
+use self::home_store::HomeStore;
 
 pub use self::check::check;
 pub use self::listeners::Listeners;
@@ -38,8 +39,8 @@ use self::log_only::LogOnly;
 use self::own_client::{close_session, start_client};
 use self::shutdown::{let_mounts_commit, seal_chunk_stores, shut_down};
 use self::stores::{
-    consensus_options, has_others, is_corrupt_metadata, lost_state, open_directory, open_disks, open_stores,
-    read_tls,
+    consensus_options, has_others, is_corrupt_metadata, lost_state, open_directory, open_disks,
+    open_metadata, read_tls,
 };
 use quorumfs_consensus::transport::Transport;
 use quorumfs_consensus::{Consensus, ConsensusError, ConsensusOptions};
@@ -53,6 +54,7 @@ use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::connections::{PublicCertificate, Tls};
 use quorumfs_node_gateway::files::ClientHandle;
 use quorumfs_node_leader::leases::Leases;
+use quorumfs_node_storage::Disks;
 use quorumfs_runtime::Tasks;
 
 /// Maximum number of applied batches queued for recovery and the sweeper. After an overflow, their full
@@ -233,28 +235,38 @@ async fn run_parts(
     .await?;
     transport.set_cluster(membership.cluster);
 
-    let state = open_state(config, node, transport, membership.cluster).await?;
+    let disks = Disks::new(&config.data);
+    let home = HomeStore::begin(config, &disks).await?;
+    let state = match open_state(config, node, transport, membership.cluster, disks).await {
+        Err(error) if !error.is::<StartAgain>() => {
+            // The opening frees preallocated space, without which the next start may fail too.
+            home.opened().await?;
+            return Err(error);
+        }
+        state => state?,
+    };
     begin_log(config, node, &state.context.consensus, &membership).await?;
     let parts = node.begin(assemble(config, node, state));
     parts.health.start();
     start_client(node, &parts.context, config, client);
     info!("the node is participating in its cluster");
-    await_failure(config, parts).await
+    await_failure(config, parts, home).await
 }
 
-/// Opens the stores and starts Raft.
+/// Opens the metadata, begins to open the added disks, and starts Raft.
 async fn open_state(
     config: &Config,
     node: &Arc<Node>,
     transport: &Arc<Transport>,
     cluster: ClusterId,
+    content: Arc<Disks>,
 ) -> anyhow::Result<OpenState> {
-    let (metadata, content) = open_stores(config).await?;
-    let options = consensus_options(config, node, cluster, content.home())?;
+    let metadata = open_metadata(config).await?;
+    let options = consensus_options(config, node, cluster, &content)?;
     let log_only = LogOnly {
         node,
         transport,
-        content: content.home(),
+        content: content.home().cloned(),
         options: options.clone(),
     };
     let metadata = match metadata {
@@ -283,7 +295,7 @@ async fn open_state(
     let consensus = Consensus::start(
         options,
         metadata.clone(),
-        content.home().clone(),
+        content.home().cloned(),
         transport.clone(),
         effects,
     )
@@ -315,8 +327,8 @@ async fn open_state(
 }
 
 /// Waits until the node cannot continue, and fails with the reason.
-async fn await_failure(config: &Config, parts: &Components) -> anyhow::Result<Infallible> {
-    let home = parts.context.content.home();
+async fn await_failure(config: &Config, parts: &Components, home: HomeStore) -> anyhow::Result<Infallible> {
+    let home_stopped = async { anyhow::Ok(home.in_service(&parts.context).await?.fatal().await) };
     // A failed flush is never retried, because the state of the disk is unknown.
     let (reason, storage_failed) = tokio::select! {
         reason = parts.context.consensus.fatal() => {
@@ -328,13 +340,14 @@ async fn await_failure(config: &Config, parts: &Components) -> anyhow::Result<In
             }
             (reason.to_string(), reason.is_storage_failure())
         }
-        stopped = home.fatal() => (stopped.to_string(), true),
+        stopped = home_stopped => (stopped?.to_string(), true),
         index = parts.auditor.contradicted() => {
             return Err(StartAgain::AsNew(StateDiscarded::State { index }).into());
         }
     };
     // A failed chunk flush also stops Raft, whose signal may arrive first.
-    if let Some(stopped) = home.fatal().now_or_never()
+    if let Some(home) = parts.context.content.home()
+        && let Some(stopped) = home.fatal().now_or_never()
         && stopped.files_gone
     {
         return Err(StartAgain::WithLessContent(stopped).into());

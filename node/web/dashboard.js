@@ -75,18 +75,19 @@ function Node({ node, member, own, health, onRemove, onMaintain }) {
   const isJoining = !node.voter && !member;
   const level = !report ? 'bad' : report.not_participating || report.chunks_missing || !report.has_space || report.disks.some(isLost) || isJoining ? 'warn' : 'good';
   const isOwn = node.slot === own;
+  const isOpening = report?.disks.some(disk => disk.state === 'opening');
   return html`<article class=${level}>
     <h3>${node.host ? html`${node.host} <span class="soft">node ${node.slot}</span>` : `Node ${node.slot}`}${node.leader && report && !report.not_participating && html` <span class="tag lead">leader</span>`}${isJoining && html` <span class="tag">joining</span>`}${member && html`<${Tags} member=${member} />`}${report?.not_participating && html` <span class="tag" title=${report.not_participating}>not participating</span>`}${isOwn && html` <span class="tag">this node</span>`}</h3>
     <p class="soft">${isOwn ? node.http_address : html`<a href=${`${location.protocol}//${node.http_address}/`}>${node.http_address}</a>`}${member?.zone && html` in zone <bdi>${member.zone}</bdi>`}</p>
     ${report ? html`<${Facts} rows=${[
-        ['Data stored', bytes(report.chunk_bytes_held)],
+        ['Data stored', isOpening ? 'unknown' : bytes(report.chunk_bytes_held)],
         member && !member.witness && ['Share of the data', `${Math.round(100 * member.share)}%`],
         member?.fixed_weight && !member.witness && ['Weight', bytes(member.weight_bytes)],
         report.chunks_missing > 0 && ['Missing', healing(report), true],
         ['Free space', bytes(report.available_bytes), !report.has_space],
         peer && ['Response time', micros(peer.response.mean_us)],
         ['Version', report.version || 'unknown']]} />
-      ${report.disks.length > 1 ? html`<${Disks} disks=${report.disks} />` : html`<${UsageBar} label="Whole disk" space=${report} />`}`
+      ${report.disks.length > 1 || isOpening ? html`<${Disks} disks=${report.disks} />` : html`<${UsageBar} label="Whole disk" space=${report} />`}`
     : html`<p class="bad">Unreachable: <${Message} text=${node.problem ?? 'no response'} /></p>`}
     ${member && member.state !== 'leaving' && onMaintain && html`<button class="plain" onClick=${() => onMaintain({ ...member, host: node.host })}>${member.maintenance_s ? 'End maintenance' : 'Begin maintenance'}</button>`}
     ${!isOwn && onRemove && html`<button class="plain" onClick=${() => onRemove(node)}>Remove</button>`}</article>`;

@@ -11,6 +11,8 @@
 //! may advance past such a chunk, but a purge must not ([`Flusher::purge_limit`]). Once there is space, the
 //! chunk is copied from the log.
 //!
+//! **While the chunk store opens**, all inline chunks are recorded in that way, so that nothing waits for it.
+//!
 //! A chunk leaves the record when it is stored, when it is no longer referenced, or when
 //! `replication::recovery` finds that f + 1 other voters have it on disk. The record is in memory. A marker
 //! file is written before redb advances past a recorded chunk; a node that finds the marker at startup
@@ -25,9 +27,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use quorumfs_planner::gate;
 use quorumfs_proto::{Chunk, ChunkId};
+use tokio::sync::SetOnce;
 
 use super::blocking::blocking;
 use super::fatal::{FatalError, FatalSignal};
@@ -78,7 +81,8 @@ struct Work {
 
 pub struct Flusher {
     pub metadata: Arc<MetadataStore>,
-    pub content: Arc<ContentStore>,
+    /// Empty while the chunk store opens. It is set with `work` locked.
+    pub content: SetOnce<Arc<ContentStore>>,
     pub log: LogStore,
     pub fatal: FatalSignal,
     age_max: Duration,
@@ -100,7 +104,7 @@ impl Flusher {
     /// Starts the thread. `directory` is the log's directory. Blocking.
     pub fn start(
         metadata: Arc<MetadataStore>,
-        content: Arc<ContentStore>,
+        content: Option<Arc<ContentStore>>,
         log: LogStore,
         fatal: FatalSignal,
         age_max: Duration,
@@ -110,16 +114,17 @@ impl Flusher {
         let unstored_mark = directory.join(UNSTORED_MARK);
         let mut work = Work::default();
         if unstored_mark.try_exists()? {
-            work.unstored = unstored_in_log(&metadata, &content, &log).map_err(std::io::Error::other)?;
+            work.unstored =
+                unstored_in_log(&metadata, content.as_deref(), &log).map_err(std::io::Error::other)?;
             let chunks = work.unstored.count();
             tracing::info!(
                 chunks,
-                "some chunks exist only in the log, because the disk was full"
+                "some chunks may exist only in the log, because the disk was full or opening"
             );
         }
         let flusher = Arc::new(Flusher {
             metadata,
-            content,
+            content: SetOnce::new_with(content),
             log,
             fatal,
             age_max,
@@ -138,6 +143,20 @@ impl Flusher {
             .spawn(move || this.run())?;
         *flusher.thread.lock() = Some(thread);
         Ok(flusher)
+    }
+
+    /// Begins to use the chunk store that was opening, and gives it the chunks that the log has kept, as far
+    /// as they fit. Blocking.
+    pub fn attach(&self, content: Arc<ContentStore>) -> Result<(), FatalError> {
+        {
+            let _work = self.work.lock();
+            // A node has only one such store.
+            let _ = self.content.set(content);
+        }
+        self.store_unstored()?;
+        // Recovery examines all chunks of a disk that has opened.
+        self.take_stored_late();
+        Ok(())
     }
 
     /// Ends the thread. Changes that were not flushed are in the log. Blocking.
@@ -260,7 +279,9 @@ impl Flusher {
         self.log
             .wait_flushed(frozen.index)
             .map_err(self.fatal.raising("wait for the log"))?;
-        if !self.fitted("flush the chunk store", self.content.sync())? {
+        if let Some(content) = self.content.get()
+            && !self.fitted("flush the chunk store", content.sync())?
+        {
             return Err(FlushError::NoSpace("content".to_string()));
         }
         self.mark_unstored()?;
@@ -271,20 +292,30 @@ impl Flusher {
         }
     }
 
-    /// Stores an inline chunk of the applied entry `index`. If there is no space, records that only the log
-    /// has it.
+    /// Stores an inline chunk of the applied entry `index`. If there is no space, or the chunk store is still
+    /// opening, records that only the log has it.
     pub fn store(&self, index: u64, chunk: &Chunk) -> Result<(), FatalError> {
-        // A store keeps the first data under an ID, and a modified client may have put some. The log decides.
-        if self.content.differs(chunk.id(), chunk.sha256(), chunk.length()) {
-            self.fitted(
-                "discard a false chunk",
-                self.content.discard(&gate::contradicted(chunk)).map(drop),
-            )?;
-        }
-        if !self.fitted("store an inline chunk", self.content.append(chunk))? {
-            self.work.lock().unstored.add(index, chunk.id());
+        let mut work = self.work.lock();
+        let is_stored = match self.content.get() {
+            Some(content) => MutexGuard::unlocked(&mut work, || self.append(content, chunk))?,
+            None => false,
+        };
+        if !is_stored {
+            work.unstored.add(index, chunk.id());
         }
         Ok(())
+    }
+
+    /// Writes an inline chunk, without a flush. Returns false if there is no space.
+    fn append(&self, content: &ContentStore, chunk: &Chunk) -> Result<bool, FatalError> {
+        // A store keeps the first data under an ID, and a modified client may have put some. The log decides.
+        if content.differs(chunk.id(), chunk.sha256(), chunk.length()) {
+            self.fitted(
+                "discard a false chunk",
+                content.discard(&gate::contradicted(chunk)).map(drop),
+            )?;
+        }
+        self.fitted("store an inline chunk", content.append(chunk))
     }
 
     /// Returns whether a change of the chunk store found space. Any other failure is fatal.
@@ -321,20 +352,17 @@ impl Flusher {
     fn store_unstored(&self) -> Result<(), FatalError> {
         // An installation purges the log, which is read here.
         let _serial = self.serial.lock();
+        let Some(content) = self.content.get() else {
+            return Ok(());
+        };
         loop {
             let waiting = self.work.lock().unstored.after(None, UNSTORED_BATCH);
-            let mut stored = Vec::new();
-            for (index, id) in &waiting {
-                if !self.store_from_log(*index, *id)? {
-                    break;
-                }
-                stored.push(*id);
-            }
+            let stored = self.store_from_log(content, &waiting)?;
             if stored.is_empty() {
                 return Ok(());
             }
             // Only chunks that are on disk may be removed from the record.
-            if !self.fitted("flush the chunk store", self.content.sync())? {
+            if !self.fitted("flush the chunk store", content.sync())? {
                 return Ok(());
             }
             self.settle_unstored(&stored);
@@ -345,22 +373,34 @@ impl Flusher {
         }
     }
 
-    /// Copies a chunk to the chunk store, without a flush. Returns false if there is no space.
-    fn store_from_log(&self, index: u64, id: ChunkId) -> Result<bool, FatalError> {
-        const DOING: &str = "store a chunk from the log";
-        if self.content.contains(id) {
-            return Ok(true);
+    /// Copies the `waiting` chunks to the chunk store, without a flush, until one does not fit. Returns those
+    /// before it.
+    fn store_from_log(
+        &self,
+        content: &ContentStore,
+        waiting: &[(u64, ChunkId)],
+    ) -> Result<Vec<ChunkId>, FatalError> {
+        let mut stored = Vec::new();
+        for of_entry in waiting.chunk_by(|one, other| one.0 == other.0) {
+            let entry = self.log.read_entry(of_entry[0].0);
+            let entry = entry.map_err(self.fatal.raising("store a chunk from the log"))?;
+            for (_, id) in of_entry {
+                let found = entry
+                    .iter()
+                    .flat_map(inline_chunks)
+                    .find(|(chunk, _)| chunk.id == *id);
+                let found =
+                    found.map(|(chunk, payload)| Chunk::with_sha256(*id, chunk.sha256, payload.clone()));
+                // A chunk that the log lacks was saved in preparation for installing a snapshot.
+                if let Some(Ok(chunk)) = found
+                    && !self.append(content, &chunk)?
+                {
+                    return Ok(stored);
+                }
+                stored.push(*id);
+            }
         }
-        let entry = self.log.read_entry(index).map_err(self.fatal.raising(DOING))?;
-        let found = entry
-            .iter()
-            .flat_map(inline_chunks)
-            .find(|(chunk, _)| chunk.id == id);
-        match found.map(|(chunk, payload)| Chunk::with_sha256(id, chunk.sha256, payload.clone())) {
-            Some(Ok(chunk)) => self.fitted(DOING, self.content.append(&chunk)),
-            // The chunk was saved in preparation for installing a snapshot.
-            _ => Ok(true),
-        }
+        Ok(stored)
     }
 
     /// Writes the marker file before redb advances past a chunk recorded in [`Unstored`], and removes the
@@ -442,10 +482,11 @@ impl Flusher {
     }
 }
 
-/// Finds the inline chunks that redb references and the chunk store lacks. Blocking.
+/// Finds the inline chunks that redb references and the chunk store lacks, or may lack while it opens.
+/// Blocking.
 fn unstored_in_log(
     metadata: &MetadataStore,
-    content: &ContentStore,
+    content: Option<&ContentStore>,
     log: &LogStore,
 ) -> Result<Unstored, Box<dyn std::error::Error + Send + Sync>> {
     let view = metadata.view();
@@ -459,7 +500,12 @@ fn unstored_in_log(
             continue;
         };
         for (chunk, _) in inline_chunks(&entry) {
-            if !content.contains(chunk.id) && view.chunk(chunk.id)?.is_some() {
+            // An entry that was refused may have other data under the same ID.
+            if !content.is_some_and(|content| content.contains(chunk.id))
+                && view
+                    .chunk(chunk.id)?
+                    .is_some_and(|named| named.sha256 == chunk.sha256)
+            {
                 unstored.add(index, chunk.id);
             }
         }

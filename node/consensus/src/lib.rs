@@ -170,6 +170,7 @@ struct Inner {
 impl Consensus {
     /// Opens the log, applies the entries that it records as committed, and starts Raft.
     ///
+    /// `content` is `None` while the chunk store opens; see [`Consensus::attach_content`].
     /// `effects` receives the work for the chunk store; messages are dropped while it is full (see
     /// [`AppliedEffects`]).
     ///
@@ -178,7 +179,7 @@ impl Consensus {
     pub fn start(
         options: ConsensusOptions,
         metadata: Arc<MetadataStore>,
-        content: Arc<ContentStore>,
+        content: Option<Arc<ContentStore>>,
         transport: Arc<Transport>,
         effects: mpsc::Sender<AppliedEffects>,
     ) -> BoxFuture<'static, Result<Consensus, ConsensusError>> {
@@ -198,7 +199,7 @@ impl Consensus {
     async fn start_with(
         options: ConsensusOptions,
         metadata: Arc<MetadataStore>,
-        content: Arc<ContentStore>,
+        content: Option<Arc<ContentStore>>,
         transport: Arc<Transport>,
         effects: mpsc::Sender<AppliedEffects>,
         fatal: FatalSignal,
@@ -461,6 +462,15 @@ impl Consensus {
     /// Whether there is an audited state to take.
     pub fn has_audited(&self) -> bool {
         self.0.applied.audited.lock().is_some()
+    }
+
+    /// Begins to use the chunk store that was opening at the start. When this returns, it has the inline
+    /// chunks of all applied entries, as far as they fit. Blocking.
+    ///
+    /// # Errors
+    /// The log or the store has failed, which [`Consensus::fatal`] reports too.
+    pub fn attach_content(&self, content: Arc<ContentStore>) -> Result<(), FatalError> {
+        self.0.flusher.attach(content)
     }
 
     /// Returns up to `max` inline chunks after `after` that did not fit into the chunk store, each with the

@@ -21,6 +21,7 @@ use super::rescue::rescue_content;
 use super::snapshot::{ReceiveError, Snapshot, SnapshotData, receive_header, receive_rows};
 use super::types::{TypeConfig, Vote, VoterId};
 use super::vote_request::WireVoteRequest;
+use quorumfs_content::ContentStore;
 use quorumfs_metadata::{StorageFault, View};
 
 /// Returns the body of a message, if it is for `this` node and not for an earlier incarnation.
@@ -181,6 +182,8 @@ impl Consensus {
             if let Some(trouble) = self.trouble() {
                 return Err(Status::failed_precondition(trouble));
             }
+            // The snapshot replaces the log, whose inline chunks need another place first.
+            let content = self.0.flusher.content.wait().await.clone();
 
             let Ok(mut refusals) = self.0.receiving.try_lock() else {
                 return Err(Status::aborted("another snapshot is being received"));
@@ -204,7 +207,7 @@ impl Consensus {
             }
             let received = received.map_err(not_received)?;
             tracing::info!(seconds = began.elapsed().as_secs(), "received the metadata");
-            if let chunks @ 1.. = self.rescue(received.view()).await? {
+            if let chunks @ 1.. = self.rescue(content, received.view()).await? {
                 if !refusals.note() {
                     return Err(Status::resource_exhausted(format!(
                         "the disk has no space for {chunks} chunks that only the log has on this node"
@@ -226,10 +229,9 @@ impl Consensus {
     }
 
     /// Copies the inline chunks that `state` references from the log to the chunk store.
-    async fn rescue(&self, state: View) -> Result<u64, Status> {
-        let flusher = self.0.flusher.clone();
-        let rescued =
-            quorumfs_runtime::blocking(move || rescue_content(&flusher.content, &flusher.log, &state, 0));
+    async fn rescue(&self, content: Arc<ContentStore>, state: View) -> Result<u64, Status> {
+        let log = self.0.log.clone();
+        let rescued = quorumfs_runtime::blocking(move || rescue_content(&content, &log, &state, 0));
         let rescued = rescued
             .await
             .map_err(|panicked| Status::internal(panicked.to_string()))?;

@@ -277,13 +277,19 @@ impl StateMachine {
                 copy_of(&self.metadata, &snapshot).map_err(self.fatal.raising("install a snapshot"))?
             }
         };
+        // A snapshot is received only once the chunk store is open.
+        let Some(content) = self.flusher.content.get() else {
+            return Err(self
+                .fatal
+                .raise("install a snapshot", "the chunk store is not open"));
+        };
         let installed = self.flusher.instead_of_flushing(|| {
             // The chunks of entries that redb has flushed are durable, unless they did not fit on the disk.
             // Later chunks may not be durable yet.
             let beyond = self.metadata.durable_position().index + 1;
             let unstored = self.flusher.unstored_after(None, 1);
             let first = unstored.first().map_or(beyond, |(oldest, _)| beyond.min(*oldest));
-            let rescued = rescue_content(&self.flusher.content, &self.log, &received.view(), first);
+            let rescued = rescue_content(content, &self.log, &received.view(), first);
             // A corrupt snapshot file does not affect the state that it was meant to replace.
             let rescued = rescued.map_err(|error| match error {
                 RescueError::State(failure) => {

@@ -1,5 +1,5 @@
-//! Tracks inline chunks that did not fit into the chunk store, and so exist only in this node's log. Does no
-//! I/O.
+//! Tracks inline chunks that found the chunk store full or opening, and so exist only in this node's log.
+//! Does no I/O.
 //!
 //! Invariant: the oldest recorded entry is never purged (see [`flusher`](super::flusher)). There is thus at
 //! most one record per chunk in the log, which takes less memory than the log's own index.

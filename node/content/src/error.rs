@@ -20,11 +20,11 @@ pub enum ContentError {
         /// The requested chunk.
         id: ChunkId,
     },
-    /// It is not known yet whether this node has a replica.
-    #[error("chunk {id} may be on a disk that is still opening")]
+    /// It is not known yet whether this node has a replica, or where it can store one.
+    #[error("the disk {} is still opening", disk.display())]
     Opening {
-        /// The requested chunk.
-        id: ChunkId,
+        /// The directory of the disk; the first, if several are opening.
+        disk: PathBuf,
     },
     /// This node's replica does not match its checksums; another node's may.
     #[error("chunk {id} is corrupt on this node: {what}")]

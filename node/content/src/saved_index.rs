@@ -136,15 +136,6 @@ fn sequences_of(index: &Index) -> HashSet<u32> {
     index.segments().iter().map(|segment| segment.sequence).collect()
 }
 
-/// Returns those of the `listed` segments that the saved index does not describe.
-pub fn undescribed(directory: &Path, mut listed: Vec<Listed>) -> Vec<Listed> {
-    if let Ok((index, _)) = read_segments(directory, &listed, &AtomicU64::new(0)) {
-        let described = sequences_of(&index);
-        listed.retain(|(sequence, ..)| !described.contains(sequence));
-    }
-    listed
-}
-
 /// Returns an index of the `listed` segments that the saved one describes, and leaves only the others in the
 /// list. Increases `steps` as it makes progress.
 pub fn load(directory: &Path, listed: &mut Vec<Listed>, steps: &AtomicU64) -> Index {

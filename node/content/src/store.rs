@@ -8,6 +8,7 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,6 +17,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use quorumfs_blocks::disk::Disk;
+use quorumfs_blocks::disk::reserve::Reserve;
 use quorumfs_proto::measure::HistogramSnapshot;
 use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Sha256};
 use quorumfs_runtime::directories::create_private_dirs;
@@ -125,20 +127,38 @@ pub struct ContentStore {
 }
 
 impl ContentStore {
-    /// Refuses the store in `directory` if a newer version wrote a part of it. Changes nothing; other
-    /// problems are detected when it is opened.
+    /// Refuses the store in `directory` if a newer version has written to it. No older one can have followed,
+    /// so the newest intact header tells, and a start need not wait for the others. Changes nothing; other
+    /// problems are detected when the store is opened.
     ///
     /// # Errors
     /// [`ContentError::UnknownVersion`].
     pub fn require_known_format(directory: &Path) -> Result<(), ContentError> {
-        for (_, _, path) in saved_index::undescribed(directory, list_segments(directory).unwrap_or_default())
-        {
-            let header = File::open(&path).map(|file| has_intact_header(&file, &path));
-            if let Ok(Err(later @ ContentError::UnknownVersion { .. })) = header {
-                return Err(later);
+        for (_, _, path) in list_segments(directory).unwrap_or_default().iter().rev() {
+            // Without the flag, this would wait for any program that has a lease on the file.
+            let file = File::options()
+                .read(true)
+                .custom_flags(libc::O_NONBLOCK)
+                .open(path);
+            match file.map(|file| has_intact_header(&file, path)) {
+                Ok(Ok(true)) => break,
+                Ok(Err(later @ ContentError::UnknownVersion { .. })) => return Err(later),
+                _ => {}
             }
         }
         Ok(())
+    }
+
+    /// Returns the space of a store on the filesystem of `directory`, without opening it. The unused part of
+    /// a segment that a crash has left open counts as occupied. Blocks.
+    ///
+    /// # Errors
+    /// The directory cannot be inspected.
+    pub fn space_before_opening(directory: &Path) -> Result<Space, ContentError> {
+        let disk = Disk::without_quota(directory).and_then(|disk| disk.space());
+        let disk = disk.map_err(cannot("get the free space of", directory))?;
+        let reserve = Reserve::of(&disk, ContentOptions::default().reserve_bytes);
+        Ok(Space::of(&disk, &reserve))
     }
 
     /// Opens the store in `directory`, which is created if it does not exist, and rebuilds the index. All

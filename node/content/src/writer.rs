@@ -73,6 +73,18 @@ pub struct Space {
     pub lacking_bytes: u64,
 }
 
+impl Space {
+    /// Returns the space that the filesystem shows.
+    pub(super) fn of(disk: &DiskSpace, reserve: &Reserve) -> Space {
+        Space {
+            capacity_bytes: disk.capacity_bytes,
+            available_bytes: disk.available_bytes,
+            space_bytes: disk.available_bytes.saturating_sub(reserve.after_writes),
+            lacking_bytes: reserve.after_writes.saturating_sub(disk.available_bytes),
+        }
+    }
+}
+
 /// Where a record comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
@@ -374,17 +386,12 @@ impl SegmentWriter {
     pub fn space(&self) -> Result<Space, ContentError> {
         let preallocated = self.preallocated_bytes();
         let (disk, reserve) = self.disk_and_reserve()?;
-        let capacity_bytes = if disk.is_under_quota {
-            self.index.counts().1 + preallocated + disk.available_bytes
-        } else {
-            disk.capacity_bytes
-        };
-        Ok(Space {
-            capacity_bytes,
-            available_bytes: disk.available_bytes,
-            space_bytes: disk.available_bytes.saturating_sub(reserve.after_writes) + preallocated,
-            lacking_bytes: reserve.after_writes.saturating_sub(disk.available_bytes),
-        })
+        let mut space = Space::of(&disk, &reserve);
+        space.space_bytes += preallocated;
+        if disk.is_under_quota {
+            space.capacity_bytes = self.index.counts().1 + preallocated + disk.available_bytes;
+        }
+        Ok(space)
     }
 
     /// Returns the space for [`SegmentWriter::append_copy`].

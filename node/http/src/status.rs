@@ -29,7 +29,7 @@ pub fn status(node: &Node, s3_endpoint: Option<String>) -> StatusReport {
         return nothing;
     };
     let consensus = parts.context.consensus.status();
-    let space = parts.space.own();
+    let space = parts.space.own().once_open();
     let recovery = parts.recovery.status();
     let content = parts.context.content.flush_counts();
     StatusReport {

@@ -77,6 +77,17 @@ pub struct WritePath {
     holders: Mutex<Holders>,
 }
 
+/// What a write needs space for.
+#[derive(Clone, Copy)]
+enum Need<'a> {
+    /// A command with all its data.
+    Log,
+    /// Chunks that are stored before their command.
+    Chunks,
+    /// The ranges that a command reserves.
+    Reservation(&'a Command),
+}
+
 /// Why a chunk is not on a quorum.
 #[derive(Debug, thiserror::Error)]
 pub enum PutError {
@@ -205,7 +216,9 @@ impl WritePath {
         // full range.
         let written = place.map(|place| (place.inode, place.offset..place.offset.saturating_add(1)));
         if !self
-            .gets_space(id.session, None, || self.space.has_reserved(written.as_slice()))
+            .gets_space(id.session, Need::Chunks, || {
+                self.space.has_reserved(written.as_slice())
+            })
             .await
         {
             return Err(PutError::NoSpace);
@@ -536,16 +549,18 @@ impl WritePath {
     ) -> Grant {
         let session = mutation.request.session;
         let command = &mutation.command;
-        let reservation = (reserved_bytes > 0).then_some(command);
+        let need = if reserved_bytes > 0 {
+            Need::Reservation(command)
+        } else if stored_chunks(mutation).is_empty() {
+            Need::Log
+        } else {
+            Need::Chunks
+        };
         let is_in_the_way = async {
             let only_writes = command
                 .written_ranges()
                 .is_some_and(|written| !written.is_empty());
-            if only_writes
-                || reserved_bytes > 0
-                || command.inline_bytes() > RESERVE_DATA_BYTES_MAX
-                || !stored_chunks(mutation).is_empty()
-            {
+            if only_writes || !matches!(need, Need::Log) || command.inline_bytes() > RESERVE_DATA_BYTES_MAX {
                 return false;
             }
             let held = || {
@@ -562,23 +577,21 @@ impl WritePath {
         };
         tokio::select! {
             biased;
-            fits = self.gets_space(session, reservation, has_reserved) => {
+            fits = self.gets_space(session, need, has_reserved) => {
                 if fits { Grant::FreeSpace } else { Grant::Nothing }
             }
             true = is_in_the_way => Grant::MetadataReserve,
         }
     }
 
-    /// Returns `false` if a write or `reservation` of `session` must fail with ENOSPC.
+    /// Returns `false` if the `need` of `session` must fail with ENOSPC.
     /// `has_reserved` tells whether an earlier reservation covers its data. A node that no longer leads
     /// returns `true`, and leaves the decision to its successor.
-    async fn gets_space(
-        &self,
-        session: SessionId,
-        reservation: Option<&Command>,
-        has_reserved: impl Fn() -> bool,
-    ) -> bool {
-        let reserved_bytes = reservation.map_or(0, |command| self.space.newly_reserved_bytes(command));
+    async fn gets_space(&self, session: SessionId, need: Need<'_>, has_reserved: impl Fn() -> bool) -> bool {
+        let reserved_bytes = match need {
+            Need::Reservation(command) => self.space.newly_reserved_bytes(command),
+            Need::Log | Need::Chunks => 0,
+        };
         let free_bytes = || {
             self.space.judge(|view, claims| {
                 view.present
@@ -587,10 +600,13 @@ impl WritePath {
                     .saturating_sub(claims.reserved_bytes)
             })
         };
-        let fits = || match reservation {
-            None => self.has_space(session, &has_reserved),
+        let fits = || match need {
+            Need::Log => self.has_space(session, &has_reserved) || self.log_bridges_opening(session),
+            Need::Chunks => self.has_space(session, &has_reserved),
             // Another call may have reserved part of the range meanwhile.
-            Some(command) => self.space.newly_reserved_bytes(command) <= self.space.cluster_bytes().1,
+            Need::Reservation(command) => {
+                self.space.newly_reserved_bytes(command) <= self.space.cluster_bytes().1
+            }
         };
         if fits() {
             return true;
@@ -620,6 +636,17 @@ impl WritePath {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
         true
+    }
+
+    /// Like [`WritePath::has_space`], for data that can stay in the log until the opening disks take it.
+    fn log_bridges_opening(&self, session: SessionId) -> bool {
+        let writers = self.leases.writers();
+        let queues = if writers.contains(&session) {
+            0
+        } else {
+            writers.len() as u64
+        };
+        self.space.awaits_disk() && self.space.quorum_takes_inline_data(queues * QUEUE_BYTES_MAX)
     }
 
     /// Whether there is space for more data from `session`. Only holders of write leases may use the space

@@ -11,7 +11,7 @@ use quorumfs_proto::NodeId;
 use crate::capacity::{Forecast, MemberSpace, forecast};
 use crate::quorum::ContentQuorum;
 use crate::spread::Spread;
-use crate::thresholds::GROWTH_BYTES;
+use crate::thresholds::{FULL_BYTES, GROWTH_BYTES};
 
 /// Disk space of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,11 +38,43 @@ pub struct NodeSpace {
     pub has_lost_disk: bool,
     /// Whether later figures will include such a disk, because it is opening or has just been opened.
     pub awaits_disk: bool,
+    /// Those later figures, if the node awaits disks and has measured them all.
+    pub expected: Option<ExpectedSpace>,
     /// Whether the node can make space for the log by moving chunks from its home disk to another.
     pub can_relieve_home: bool,
 }
 
+/// The space that a node will have when its disks are open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ExpectedSpace {
+    /// Total size of the disks.
+    pub capacity_bytes: u64,
+    /// Bytes available for file data.
+    pub available_bytes: u64,
+}
+
 impl NodeSpace {
+    /// Returns the space with the disks that are opening. One of unknown size does not count as full.
+    pub fn once_open(&self) -> NodeSpace {
+        match self.expected {
+            Some(expected) => NodeSpace {
+                capacity_bytes: expected.capacity_bytes,
+                available_bytes: expected.available_bytes,
+                has_content_space: expected.available_bytes >= FULL_BYTES,
+                ..*self
+            },
+            None => NodeSpace {
+                has_content_space: self.has_content_space || self.awaits_disk,
+                ..*self
+            },
+        }
+    }
+
+    /// Whether the node takes no chunks until a disk has opened.
+    fn is_waiting(&self) -> bool {
+        self.awaits_disk && !self.has_content_space
+    }
+
     /// Whether the node accepts both file data and log entries.
     pub fn has_space(&self) -> bool {
         self.has_content_space && self.has_log_space
@@ -104,12 +136,13 @@ impl Reports {
             stored_bytes: space.stored_bytes,
             is_full: !space.has_content_space,
         };
-        // The space of an opening disk is unknown, so its node counts as absent while the others suffice.
-        let omits_opening = quorum.is_majority(|id| nodes.get(id).is_some_and(|space| !space.awaits_disk));
+        // If the space of an opening disk is unknown, its node counts as absent while the others suffice.
+        let is_known = |space: &NodeSpace| !space.awaits_disk || space.expected.is_some();
+        let omits_unknown = quorum.is_majority(|id| nodes.get(id).is_some_and(is_known));
         let spaces = nodes
             .iter()
-            .filter(|(_, space)| !(omits_opening && space.awaits_disk))
-            .map(|(id, space)| (*id, member_space(space)))
+            .filter(|(_, space)| !omits_unknown || is_known(space))
+            .map(|(id, space)| (*id, member_space(&space.once_open())))
             .collect();
         let mut reports = Reports {
             forecast: forecast(&quorum, &spread, &spaces),
@@ -159,6 +192,15 @@ impl Reports {
         self.decide(|_, space| space.keeps_free(bytes, accepted_bytes))
     }
 
+    /// Decides on a write whose data travels in the log, and must leave `bytes` and the cluster's
+    /// `reserved_bytes` alone. The log keeps that data until the disks are open, so their space counts.
+    pub fn for_inline_data(&self, bytes: u64, reserved_bytes: u64, accepted_bytes: u64) -> QuorumSpace {
+        self.decide(|id, space| {
+            let kept_bytes = bytes.saturating_add(with_headroom(self.share_of(id, reserved_bytes)));
+            space.once_open().keeps_free(kept_bytes, accepted_bytes)
+        })
+    }
+
     /// Decides on a command that needs only the log.
     pub fn for_log(&self, has_space: impl Fn(&NodeSpace) -> bool) -> QuorumSpace {
         if self
@@ -180,10 +222,7 @@ impl Reports {
 
     /// Whether each reporting holder has `bytes` free beyond its share of the cluster's `reserved_bytes`.
     pub fn holders_keep_free(&self, bytes: u64, reserved_bytes: u64, accepted_bytes: u64) -> bool {
-        let mut holders = self
-            .nodes
-            .iter()
-            .filter(|(id, _)| self.spread.share(id.slot) > 0.0);
+        let mut holders = self.takers().filter(|(id, _)| self.spread.share(id.slot) > 0.0);
         holders.all(|(id, space)| {
             let bytes = bytes.saturating_add(self.share_of(id, reserved_bytes));
             space.has_log_space && space.keeps_free(with_headroom(bytes), accepted_bytes)
@@ -192,9 +231,8 @@ impl Reports {
 
     /// Whether `bytes` of log entries fit on the home disk of each reporting voter.
     pub fn logs_keep_free(&self, bytes: u64) -> bool {
-        let voters = self.quorum.voter_sets.iter().flatten();
-        voters
-            .filter_map(|id| self.nodes.get_key_value(id))
+        self.takers()
+            .filter(|(id, _)| self.quorum.voter_sets.iter().any(|voters| voters.contains(id)))
             .all(|(id, space)| {
                 let needed = if self.is_witness(id) {
                     bytes
@@ -213,7 +251,7 @@ impl Reports {
         } else {
             0
         };
-        let mut witnesses = self.nodes.iter().filter(|(id, _)| self.is_witness(id));
+        let mut witnesses = self.takers().filter(|(id, _)| self.is_witness(id));
         witnesses.all(|(_, space)| space.has_log_space && space.keeps_free(bytes, accepted_bytes))
     }
 
@@ -244,6 +282,17 @@ impl Reports {
         }
     }
 
+    /// Returns the reporting members. Those that wait for a disk count as absent while the others suffice.
+    fn takers(&self) -> impl Iterator<Item = (&NodeId, &NodeSpace)> {
+        let is_ready = |id: &NodeId| self.nodes.get(id).is_some_and(|space| !space.is_waiting());
+        let omits_waiting = self.nodes.values().any(NodeSpace::is_waiting)
+            && self.quorum.is_majority(is_ready)
+            && self.quorum.is_enough(is_ready);
+        self.nodes
+            .iter()
+            .filter(move |(_, space)| !(omits_waiting && space.is_waiting()))
+    }
+
     fn is_reachable(&self, id: &NodeId) -> bool {
         self.awaits_more || self.nodes.contains_key(id)
     }
@@ -271,8 +320,9 @@ pub(crate) mod tests {
     }
 
     /// Each letter is a member: `r` has 1 GiB, `t` has 50 MiB, `f` is full, `c` has space only for content,
-    /// `l` has space only for the log, and `s` is silent. With `holders`, the cluster has a table in which
-    /// the members after that slot are witnesses.
+    /// `l` has space only for the log, and `s` is silent. `o`, `e` and `u` are like `l`, but open a disk that
+    /// has 1 GiB, no space, and an unknown size. With `holders`, the cluster has a table in which the members
+    /// after that slot are witnesses.
     pub fn reports(letters: &str, voter_sets: &[&[u16]], holders: Option<u16>) -> Reports {
         let count = letters.len() as u16;
         let space = |letter| NodeSpace {
@@ -282,7 +332,12 @@ pub(crate) mod tests {
                 _ => 0,
             },
             has_content_space: "rtc".contains(letter),
-            has_log_space: "rtl".contains(letter),
+            has_log_space: "rtloeu".contains(letter),
+            awaits_disk: "oeu".contains(letter),
+            expected: "oe".contains(letter).then(|| ExpectedSpace {
+                capacity_bytes: 2 << 30,
+                available_bytes: u64::from(letter == 'o') << 30,
+            }),
             ..NodeSpace::default()
         };
         let record = |slot| MemberRecord {
@@ -317,6 +372,30 @@ pub(crate) mod tests {
     pub const THREE: &[&[u16]] = &[&[1, 2, 3]];
     const FIVE: &[&[u16]] = &[&[1, 2, 3, 4, 5]];
     const JOINT: &[&[u16]] = &[&[1, 2, 3], &[1, 4, 5]];
+
+    #[test]
+    fn opening_disks_count_with_their_size() {
+        let free_bytes = |letters| reports(letters, THREE, None).forecast.available_bytes(0);
+        for (letters, for_chunks, for_inline_data, has_write_back, shown_as) in [
+            ("ooo", Full, Available, false, "rrr"),
+            ("roo", Full, Available, false, "rrr"),
+            ("ros", Full, Available, false, "rrs"),
+            ("rro", Available, Available, true, "rrr"),
+            ("rru", Available, Available, true, "rrs"),
+            ("ree", Full, Full, false, "rll"),
+            ("llo", Full, Full, false, "llr"),
+            ("ffo", Full, Full, false, "ffr"),
+        ] {
+            let found = reports(letters, THREE, None);
+            assert_eq!(found.beyond_reserved(0, 0), for_chunks, "{letters}");
+            assert_eq!(found.for_inline_data(0, 0, 0), for_inline_data, "{letters}");
+            let keeps_free = found.holders_keep_free(1, 0, 0) && found.logs_keep_free(1);
+            assert_eq!(keeps_free, has_write_back, "{letters}");
+            assert_eq!(free_bytes(letters), free_bytes(shown_as), "{letters}");
+        }
+        assert_eq!(reports("uuu", THREE, None).for_inline_data(0, 0, 0), Available);
+        assert_eq!(reports("ooo", THREE, None).for_inline_data(0, 1 << 30, 0), Full);
+    }
 
     #[test]
     fn writes_need_log_and_data_quorums() {

@@ -372,12 +372,20 @@ fn id_of(part: ChunkPart) -> Option<ChunkId> {
     requested_range(&part.into()).ok().map(|(id, ..)| id)
 }
 
-/// Reads a prefix of `parts`, on all disks concurrently.
+/// Reads a prefix of `parts`, on all disks concurrently. It ends with the first part that must wait for the
+/// home store to open.
 async fn read_parts(disks: &Disks, parts: &[ChunkPart]) -> Vec<GetChunkResponse> {
     let mut by_store: Vec<(Arc<Store>, Vec<ChunkPart>)> = Vec::new();
     let mut order = Vec::with_capacity(parts.len());
+    let mut unread = None;
     for part in parts {
-        let store = id_of(*part).map_or_else(|| disks.home_store(), |id| disks.store_of(id));
+        let store = match id_of(*part).map_or_else(|| disks.home_store(), |id| disks.store_of(id)) {
+            Ok(store) => store,
+            Err(opening) => {
+                unread = Some(get_response(Err(opening)));
+                break;
+            }
+        };
         let known = by_store.iter().position(|(other, _)| Arc::ptr_eq(other, &store));
         let at = known.unwrap_or_else(|| {
             by_store.push((store, Vec::new()));
@@ -388,7 +396,8 @@ async fn read_parts(disks: &Disks, parts: &[ChunkPart]) -> Vec<GetChunkResponse>
     }
     let reading = Vec::from_iter(by_store.into_iter().map(|(store, parts)| read_from(store, parts)));
     let mut responses = Vec::from_iter(join_all(reading).await.into_iter().map(Vec::into_iter));
-    order.into_iter().map_while(|at| responses[at].next()).collect()
+    let read = order.into_iter().map(|at| responses[at].next());
+    read.chain([unread]).map_while(|response| response).collect()
 }
 
 /// Reads a prefix of `parts` from one disk.

@@ -27,7 +27,7 @@ const STAND_IN_FILE: &str = "stand-in.redb";
 pub struct LogOnly<'a> {
     pub node: &'a Node,
     pub transport: &'a Arc<Transport>,
-    pub content: &'a Arc<ContentStore>,
+    pub content: Option<Arc<ContentStore>>,
     /// The Raft options that the node would use with intact metadata.
     pub options: ConsensusOptions,
 }

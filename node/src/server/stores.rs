@@ -1,31 +1,24 @@
-//! Opens the TLS files, the data directory, its metadata and chunk stores and the further disks, and derives
+//! Opens the TLS files, the data directory, its metadata and the further disks, and derives
 //! the Raft options. `check` must foresee each failure.
 
 use std::sync::Arc;
 
-use anyhow::{Context as _, ensure};
-use nix::errno::Errno;
-use nix::unistd::{AccessFlags, access};
+use anyhow::Context as _;
 use quorumfs_proto::ClusterId;
-use tracing::info;
 
 use super::log_only;
 use crate::grpc::connections::require_role_of_node;
 use quorumfs_consensus::{ConsensusOptions, FatalError};
-use quorumfs_content::{ContentOptions, ContentStore, Unlisted};
 use quorumfs_metadata::{MetadataOptions, MetadataStore, StorageFault};
 use quorumfs_node_cluster::config::Config;
 use quorumfs_node_cluster::membership::formats::{
-    CONTENT_DIRECTORY, LOG_DIRECTORY, METADATA_FILE, record_version, require_known_formats,
+    LOG_DIRECTORY, METADATA_FILE, record_version, require_known_formats,
 };
 use quorumfs_node_cluster::membership::identity::DataDirectory;
 use quorumfs_node_cluster::membership::rejoin::StateDiscarded;
 use quorumfs_node_core::node::Node;
 use quorumfs_node_storage::{DiskManager, Disks, Owner, first_marked};
 use quorumfs_runtime::tls::Certificates;
-
-/// The metadata store (or the error from opening it) and the chunk store.
-type Stores = (anyhow::Result<Arc<MetadataStore>>, Arc<Disks>);
 
 /// Reads the node's certificates, if it uses TLS.
 pub fn read_tls(config: &Config) -> anyhow::Result<Option<Arc<Certificates>>> {
@@ -74,39 +67,13 @@ pub async fn open_disks(
     Ok(manager)
 }
 
-/// Opens both stores. A metadata error is returned separately, because log-only mode still needs the chunk
-/// store.
-pub async fn open_stores(config: &Config) -> anyhow::Result<Stores> {
+/// Opens the metadata. Its error is returned separately, because a node can vote without it.
+pub async fn open_metadata(config: &Config) -> anyhow::Result<anyhow::Result<Arc<MetadataStore>>> {
     let data = config.data.clone();
-    let content_options = ContentOptions {
-        unlisted: if has_others(config) {
-            Unlisted::Quarantine
-        } else {
-            Unlisted::Refuse
-        },
-        ..ContentOptions::default()
-    };
     let opened = quorumfs_runtime::blocking(move || {
         log_only::tidy(&data)?;
-        let directory = data.join(CONTENT_DIRECTORY);
-        let (content, report) =
-            ContentStore::open(&directory, content_options).context("cannot open the chunk store")?;
-        // Otherwise, only the first write would show this.
-        let is_denied = access(&directory, AccessFlags::W_OK) == Err(Errno::EACCES);
-        ensure!(!is_denied, "this user may not write {}", directory.display());
-        info!(
-            segments = report.segments,
-            scanned_segments = report.scanned_segments,
-            chunks = report.chunks,
-            bytes = report.payload_bytes,
-            rewritten_records = report.rewritten_records,
-            torn_records = report.torn_records,
-            elapsed_ms = report.elapsed.as_millis() as u64,
-            "chunk store opened"
-        );
-        let metadata = MetadataStore::open(&data.join(METADATA_FILE), MetadataOptions::default())
-            .context("cannot open the metadata");
-        anyhow::Ok((metadata.map(Arc::new), Disks::single(content)))
+        let metadata = MetadataStore::open(&data.join(METADATA_FILE), MetadataOptions::default());
+        Ok(metadata.map(Arc::new).context("cannot open the metadata"))
     });
     opened.await.context("cannot open the data directory")?
 }
@@ -117,11 +84,11 @@ pub fn consensus_options(
     config: &Config,
     node: &Node,
     cluster: ClusterId,
-    content: &ContentStore,
+    disks: &Disks,
 ) -> anyhow::Result<ConsensusOptions> {
     let mut options = ConsensusOptions::new(node.own().id, cluster, config.data.join(LOG_DIRECTORY));
-    let capacity_bytes = content
-        .space()
+    let capacity_bytes = disks
+        .home_space()
         .context("cannot get the size of the disk")?
         .capacity_bytes;
     options.fit_log_to_disk(capacity_bytes);

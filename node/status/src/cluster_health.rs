@@ -124,6 +124,8 @@ pub fn assess(mut facts: Facts) -> Assessment {
     let mut notices = reasons.split_off(reason_count);
     notices.extend(facts.remarks().iter().map(|text| with_hosts(text, &hosts)));
     let state = match (&facts.obstacle, reasons.is_empty()) {
+        // A load balancer must keep sending requests, because only large writes wait.
+        (Some(Obstacle::Full(_)), false) if facts.only_awaits_disks() => ClusterState::Degraded,
         (Some(_), _) => ClusterState::Unavailable,
         (None, false) => ClusterState::Degraded,
         (None, true) => ClusterState::Healthy,
@@ -157,6 +159,16 @@ impl Facts {
     /// Whether the cluster has two members, of which a layout table lets only one vote.
     fn is_pair(&self) -> bool {
         self.is_layout_enabled() && self.members.len() == 2
+    }
+
+    /// Whether disks are opening, and a quorum has space if they count.
+    fn only_awaits_disks(&self) -> bool {
+        let will_have_space = |id: &NodeId| {
+            let member = self.members.iter().find(|member| member.id == *id);
+            let report = member.and_then(|member| member.report.as_ref());
+            report.is_some_and(|report| report.space.once_open().has_space())
+        };
+        any_awaits_disk(&self.members) && self.voters.is_quorum(will_have_space)
     }
 
     /// Whether there is no leader because too few voters are reachable.

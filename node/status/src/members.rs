@@ -68,7 +68,7 @@ pub fn node_view(member: &MemberState) -> NodeView {
 
 fn node_summary(report: &MemberReport) -> NodeSummary {
     let said = report.said.clone();
-    let space = report.space;
+    let space = report.space.once_open();
     NodeSummary {
         capacity_bytes: space.capacity_bytes,
         usable_bytes: report.usable_bytes,

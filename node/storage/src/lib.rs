@@ -6,8 +6,8 @@
 //! `watchdog` detects disks that hang or vanish, and `mover` moves chunks between disks. `errors` counts
 //! their bad replicas. Each disk has a [`pacer`] for background jobs.
 //!
-//! Raft uses only the home store, so no other disk can delay the log. This crate does not know the metadata
-//! or other nodes.
+//! Raft uses only the home store, so no other disk can delay the log, and it runs before even that is open.
+//! This crate does not know the metadata or other nodes.
 
 mod admission;
 pub mod disk_reads;

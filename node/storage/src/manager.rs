@@ -113,15 +113,15 @@ impl DiskManager {
     async fn require_opened(&self) -> Result<(), DiskError> {
         timeout(OPENING_PATIENCE, self.disks.opened()).await.map_err(|_| {
             DiskError::Refused(
-                "a disk of this node is still opening, as `quorumfs disk list` shows; wait, or give it up with \
-                 `quorumfs disk forget --force`"
+                "a disk of this node is still opening, as `quorumfs disk list` shows; wait, or give up an added disk \
+                 with `quorumfs disk forget --force`"
                     .into(),
             )
         })
     }
 
     fn load(&self) -> anyhow::Result<DiskList> {
-        let data = &self.disks.home.path;
+        let data = &self.disks.data;
         let mut list = self.list.lock();
         let unreadable = || {
             format!(
@@ -157,7 +157,7 @@ impl DiskManager {
         if self.disks.is_single() && self.disks.absent.lock().is_empty() {
             return Ok(Step::Idle);
         }
-        for store in self.disks.stores().into_iter().skip(1) {
+        for store in self.disks.added_stores() {
             watchdogs
                 .entry(store.path.clone())
                 .or_insert_with(|| Watchdog::new(store))
@@ -268,7 +268,7 @@ impl DiskManager {
         path: &Path,
         change: impl FnOnce(&DiskManager, &mut DiskList, &Path) -> Result<T, DiskError> + Send + 'static,
     ) -> Result<T, DiskError> {
-        if path.starts_with(&self.disks.home.path) {
+        if path.starts_with(&self.disks.data) {
             return Err(DiskError::Refused(format!(
                 "{} is part of the data directory, which the node always uses; name a disk that is mounted outside it",
                 path.display()
@@ -281,7 +281,7 @@ impl DiskManager {
     }
 
     fn record(&self, list: &mut DiskList, change: impl FnOnce(&mut DiskList)) -> Result<(), DiskError> {
-        let data = &self.disks.home.path;
+        let data = &self.disks.data;
         let mut next = list.clone();
         change(&mut next);
         if next != *list {
@@ -294,9 +294,8 @@ impl DiskManager {
 
     fn store_at(&self, path: &Path) -> Option<Arc<Store>> {
         self.disks
-            .stores()
+            .added_stores()
             .into_iter()
-            .skip(1)
             .find(|store| store.path == path)
     }
 
@@ -374,6 +373,8 @@ impl DiskManager {
             }
             result
         });
+        let measuring = quorumfs_runtime::spawn(self.clone().follow_space(path.clone()));
+        scopeguard::defer! { measuring.abort(); }
         let mut silence = Silence::default();
         while silence.tick(true, attempt.steps.load(Ordering::Relaxed)) <= OPEN_SILENCE_S {
             if let Ok(result) = timeout(TICK, &mut opening).await {
@@ -390,6 +391,27 @@ impl DiskManager {
         ));
         self.note_problem(&path, &error);
         Err(error)
+    }
+
+    /// Keeps the space of an opening disk up to date, so that `df` can count it. A local filesystem answers
+    /// this from memory, however busy its disk is.
+    async fn follow_space(self: Arc<Self>, path: PathBuf) {
+        loop {
+            let manager = self.clone();
+            let path = path.clone();
+            // The opening reports what is wrong with a disk that cannot be measured.
+            let _ = quorumfs_runtime::blocking(move || manager.measure_opening(&path)).await;
+            sleep(TICK).await;
+        }
+    }
+
+    fn measure_opening(&self, path: &Path) -> Result<(), ContentError> {
+        let mut space = ContentStore::space_before_opening(path)?;
+        if self.list.lock().draining.contains(path) {
+            space.space_bytes = 0;
+        }
+        self.disks.note_opening_space(path, space);
+        Ok(())
     }
 
     /// Records why a disk of this node is not in service. A directory whose addition has failed is not such a
@@ -469,12 +491,9 @@ impl DiskManager {
     fn claim_filesystem(&self, path: &Path) -> Result<(), DiskError> {
         let of = |path: &Path| filesystem_of(path).map_err(|error| DiskError::io(path, &error));
         let filesystem = of(path)?;
-        let home = of(self.disks.home().directory())?;
+        let home = of(&self.disks.home_directory())?;
         let mut usage = self.usage.lock();
-        let mut claimed = usage
-            .filesystems
-            .iter()
-            .chain(Some((&self.disks.home.path, &home)));
+        let mut claimed = usage.filesystems.iter().chain(Some((&self.disks.data, &home)));
         if let Some((other, _)) = claimed.find(|(_, other)| **other == filesystem) {
             return Err(DiskError::Missing(format!(
                 "{} is on the same filesystem as {}, so it would add no space; mount another disk there",

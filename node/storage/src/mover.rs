@@ -18,7 +18,7 @@ use quorumfs_runtime::Tasks;
 use quorumfs_runtime::{Step, StepResult};
 use tracing::{debug, info};
 
-use super::pacer::Pace;
+use super::pacer::{Pace, Pacer};
 use super::set::{Disks, SMALL_BYTES};
 use super::store::Store;
 
@@ -111,13 +111,15 @@ impl Mover {
 
     /// Restores the headroom of the home store once half of it is used up. Large chunks leave first.
     pub(super) async fn relieve_home(&self, relieved_at: &mut Option<Instant>) {
-        let home = &self.disks.home;
+        let Some(home) = self.disks.home.get() else { return };
         let free_bytes = home.free_bytes();
         let headroom_bytes = home.headroom_bytes();
         if free_bytes >= headroom_bytes / 2 || relieved_at.is_some_and(|at| at.elapsed() < RELIEF_INTERVAL) {
             return;
         }
-        let elsewhere: u64 = self.disks.stores()[1..]
+        let elsewhere: u64 = self
+            .disks
+            .added_stores()
             .iter()
             .map(|store| store.free_bytes())
             .sum();
@@ -167,7 +169,7 @@ impl Mover {
                 }
             }
             self.move_batch(source, batch).await?;
-            rest(source, began).await;
+            rest(&source.pacer, began).await;
         }
         Ok(bytes)
     }
@@ -212,7 +214,7 @@ impl Mover {
             let Some(last) = page.last() else { return };
             after = Some(*last);
             page.retain(|id| self.disks.copies(*id) > 1);
-            rest(&self.disks.home, began).await;
+            rest(&self.disks.home_pacer(), began).await;
             self.remove_duplicates(page).await;
             self.relieve_home(relieved_at).await;
         }
@@ -231,7 +233,7 @@ impl Mover {
                     if self.has_good_copy(kept, id).await.unwrap_or(false) {
                         moved.push((id, kept.clone()));
                     }
-                    rest(kept, began).await;
+                    rest(&kept.pacer, began).await;
                 }
             }
             if let Err(error) = self.drop_moved(&source, moved).await {
@@ -302,9 +304,6 @@ fn report_unreadable(store: &Store) {
     });
 }
 
-async fn rest(store: &Store, began: Instant) {
-    store
-        .pacer
-        .rest(began.elapsed().min(REST_MAX), Pace::Share(2))
-        .await;
+async fn rest(pacer: &Pacer, began: Instant) {
+    pacer.rest(began.elapsed().min(REST_MAX), Pace::Share(2)).await;
 }

@@ -16,6 +16,8 @@ use nix::sys::stat::{Mode, umask};
 use nix::unistd::{Uid, setgid, setuid};
 use tracing::warn;
 
+use super::admission::STORE_DIRECTORY;
+
 /// Mode of a directory.
 pub const DIRECTORY_MODE: u32 = 0o700;
 /// Mode of a file.
@@ -50,6 +52,9 @@ pub fn become_owner_of(file: &Path) -> io::Result<()> {
 
 /// Removes the permissions of other users from `directory` and everything in it. A file that cannot be
 /// examined or changed is logged and left unchanged: a node must start even on a failing disk.
+///
+/// The files of a chunk store below `directory` are left to a call of their own, because a start must not
+/// wait until a hard disk has found them all.
 pub fn make_private(directory: &Path) {
     let mut failures = Failures::default();
     failures.note(directory, restrict(directory, DIRECTORY_MODE));
@@ -92,7 +97,7 @@ impl Failures {
             let result = match fs::metadata(&path) {
                 Ok(found) if found.is_dir() => {
                     self.note(&path, restrict(&path, DIRECTORY_MODE));
-                    if depth > 1 {
+                    if depth > 1 && !(depth == DEPTH_MAX && path.ends_with(STORE_DIRECTORY)) {
                         self.walk(&path, depth - 1)
                     } else {
                         Ok(())
@@ -146,6 +151,8 @@ mod tests {
         for path in ["", "wal", "damaged-1", "damaged-1/wal", "content"] {
             assert_eq!(mode(&directory.join(path)), DIRECTORY_MODE, "{path}");
         }
+        assert_eq!(mode(&directory.join("content/file")), 0o644);
+        make_private(&directory.join("content"));
         for path in ["wal/file", "damaged-1/wal/file", "content/file"] {
             assert_eq!(mode(&directory.join(path)), FILE_MODE, "{path}");
         }

@@ -5,6 +5,7 @@
 //!   moving.
 //! - While a disk [is opening](Disks::is_opening), a chunk that is not held may be on it, so no read reports
 //!   a chunk as not found. The generation increases after each opening, however it ends.
+//! - The home store opens like any other, but then stays in service.
 //! - A chunk may be in several stores. Discards go to all of them, and only [`Disks::drop_moved`] removes a
 //!   single copy.
 //! - Methods that are not documented as blocking do no I/O on the caller's thread.
@@ -12,8 +13,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
@@ -24,10 +25,11 @@ use quorumfs_planner::gate::{self, Discard};
 use quorumfs_proto::{Chunk, ChunkId, ChunkRange, Sha256};
 use tokio::sync::watch;
 
+use super::admission::STORE_DIRECTORY;
 use super::errors::ErrorCounts;
 use super::pacer::{Pace, Pacer, RateLimit};
 use super::status::{DiskState, DiskStatus};
-use super::store::{STALLED_TICKS, Store};
+use super::store::{REMAINDER_BYTES, STALLED_TICKS, Store};
 
 /// Smaller chunks prefer the home store, because a hard disk would spend its time seeking for them.
 pub(super) const SMALL_BYTES: u32 = 64 << 10;
@@ -56,14 +58,20 @@ impl Duplicates {
 /// The chunk stores of a node.
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct Disks {
-    pub(super) home: Arc<Store>,
+    /// The data directory.
+    pub(super) data: PathBuf,
+    /// Empty while the home store opens. It is set with `stores` locked.
+    pub(super) home: OnceLock<Arc<Store>>,
+    home_pacer: Arc<Pacer>,
+    generation: watch::Sender<u64>,
     /// The open stores, home first. A lookup holds the lock until it has seen them all; nobody holds it
     /// during I/O.
     stores: RwLock<Vec<Arc<Store>>>,
-    /// The disks without an open store, each with its problem. Locked after `stores`.
+    /// The added disks without an open store, each with its problem. Locked after `stores`.
     pub(super) absent: Mutex<BTreeMap<PathBuf, (DiskState, String)>>,
-    /// Those of `absent` that are being opened. Locked after it.
-    opening: watch::Sender<BTreeSet<PathBuf>>,
+    /// The disks that are being opened, each with its space, which is zero until it has been measured. Locked
+    /// after `absent`.
+    opening: watch::Sender<BTreeMap<PathBuf, Space>>,
     pub(super) duplicates: Arc<Duplicates>,
     /// Keeps discards from removing the copy on which [`Disks::drop_moved`] relies.
     discarding: Mutex<()>,
@@ -71,96 +79,158 @@ pub struct Disks {
     closed_counts: Mutex<FlushCounts>,
     /// The bad replicas that were found on each disk. Locked last.
     pub errors: Mutex<ErrorCounts>,
-    /// The bytes that [`Disks::put_recovered`] is writing.
-    recovering_bytes: AtomicU64,
+    /// The bytes that [`Disks::put_within`] is writing.
+    claimed_bytes: AtomicU64,
 }
 
 impl Disks {
-    /// Returns the disks of a node that has only the store in its data directory so far. Blocking.
-    pub fn single(home: ContentStore) -> Arc<Disks> {
-        let data = home
-            .directory()
-            .parent()
-            .map(Path::to_path_buf)
-            .unwrap_or_default();
-        let home = Store::new(data, home, true, watch::Sender::new(0));
+    /// Returns the disks of a node with the data directory `data`, whose home store is opening.
+    pub fn new(data: &Path) -> Arc<Disks> {
         Arc::new(Disks {
-            stores: RwLock::new(vec![home.clone()]),
-            home,
+            data: data.to_path_buf(),
+            home: OnceLock::new(),
+            home_pacer: Arc::default(),
+            generation: watch::Sender::new(0),
+            stores: RwLock::default(),
             absent: Mutex::default(),
-            opening: watch::Sender::default(),
+            opening: watch::Sender::new(BTreeMap::from([(data.to_path_buf(), Space::default())])),
             duplicates: Arc::default(),
             discarding: Mutex::default(),
             errors: Mutex::default(),
-            recovering_bytes: AtomicU64::new(0),
+            claimed_bytes: AtomicU64::new(0),
             closed_counts: Mutex::new(FlushCounts { flushes: 0, puts: 0 }),
         })
     }
 
-    /// Returns the store in the data directory.
-    pub fn home(&self) -> &Arc<ContentStore> {
-        &self.home.content
+    /// Puts the home store into service. Blocking.
+    pub fn attach_home(&self, content: Arc<ContentStore>) {
+        self.attach(Store::new(
+            self.data.clone(),
+            content,
+            true,
+            self.home_pacer(),
+            self.generation.clone(),
+        ));
+    }
+
+    /// Returns the store in the data directory, unless it is opening.
+    pub fn home(&self) -> Option<&Arc<ContentStore>> {
+        self.home.get().map(|home| &home.content)
     }
 
     /// Returns the store in the data directory, with its reader threads.
-    pub fn home_store(&self) -> Arc<Store> {
-        self.home.clone()
+    ///
+    /// # Errors
+    /// [`ContentError::Opening`].
+    pub fn home_store(&self) -> Result<Arc<Store>, ContentError> {
+        self.require_home().cloned()
+    }
+
+    /// Returns a directory on the filesystem of the home store, which may not have created its own yet.
+    /// Blocks on the home disk.
+    pub(super) fn home_directory(&self) -> PathBuf {
+        let directory = self.data.join(STORE_DIRECTORY);
+        if directory.is_dir() {
+            directory
+        } else {
+            self.data.clone()
+        }
     }
 
     /// Returns the pacer of the disk that has the metadata.
     pub fn home_pacer(&self) -> Arc<Pacer> {
-        self.home.pacer.clone()
+        self.home_pacer.clone()
     }
 
     /// Returns the pacer of the disk that has `id`, or else that of the home disk.
     pub fn pacer_of(&self, id: ChunkId) -> Arc<Pacer> {
-        self.store_of(id).pacer.clone()
+        self.store_of(id)
+            .map_or_else(|_| self.home_pacer(), |store| store.pacer.clone())
     }
 
     /// Returns a counter that increases whenever a disk enters or leaves service, or finishes a write that
     /// nobody waits for any more, so that chunks may have appeared or vanished unnoticed.
     pub fn generation(&self) -> watch::Receiver<u64> {
-        self.home.generation.subscribe()
+        self.generation.subscribe()
     }
 
-    /// Prepares a store for [`Disks::attach`]. Blocking.
+    /// Prepares the store of an added disk for [`Disks::attach`]. Blocking.
     pub(super) fn new_store(&self, path: &Path, content: ContentStore) -> Arc<Store> {
-        Store::new(path.to_path_buf(), content, false, self.home.generation.clone())
+        Store::new(
+            path.to_path_buf(),
+            Arc::new(content),
+            false,
+            Arc::default(),
+            self.generation.clone(),
+        )
     }
 
     pub(super) fn attach(&self, store: Arc<Store>) {
         let mut stores = self.stores.write();
         self.absent.lock().remove(&store.path);
-        self.opening.send_if_modified(|paths| paths.remove(&store.path));
-        stores.push(store);
+        if store.is_home() {
+            self.home.get_or_init(|| store.clone());
+            stores.insert(0, store.clone());
+        } else {
+            stores.push(store.clone());
+        }
+        self.opening
+            .send_if_modified(|disks| disks.remove(&store.path).is_some());
         drop(stores);
-        self.home.next_generation();
+        store.next_generation();
     }
 
     /// Marks the disk at `path` as opening, if it is absent.
     pub(super) fn begin_opening(&self, path: &Path) {
         let absent = self.absent.lock();
-        self.opening
-            .send_if_modified(|paths| absent.contains_key(path) && paths.insert(path.into()));
+        if absent.contains_key(path) {
+            self.opening.send_modify(|disks| {
+                disks.entry(path.into()).or_default();
+            });
+        }
+    }
+
+    /// Records the space of the disk at `path`, if it is opening.
+    pub(super) fn note_opening_space(&self, path: &Path, space: Space) {
+        self.opening.send_modify(|disks| {
+            disks.entry(path.into()).and_modify(|known| *known = space);
+        });
     }
 
     /// Ends the opening of a disk that was not attached.
     pub(super) fn end_opening(&self, path: &Path) {
-        if self.opening.send_if_modified(|paths| paths.remove(path)) {
-            self.home.next_generation();
+        if self
+            .opening
+            .send_if_modified(|disks| disks.remove(path).is_some())
+        {
+            self.generation.send_modify(|generation| *generation += 1);
         }
     }
 
-    /// Whether the chunks and the space of some disk are not known yet. Call it before the lookups whose
-    /// misses are to count.
+    /// Whether the chunks of some disk are not known yet, and its space cannot be used. Call it before the
+    /// lookups whose misses are to count.
     pub fn is_opening(&self) -> bool {
         !self.opening.borrow().is_empty()
+    }
+
+    /// Like [`Disks::is_opening`], but fails with an error that names such a disk.
+    pub fn require_opened(&self) -> Result<(), ContentError> {
+        match self.opening.borrow().keys().next() {
+            Some(disk) => Err(ContentError::Opening { disk: disk.clone() }),
+            None => Ok(()),
+        }
+    }
+
+    fn require_home(&self) -> Result<&Arc<Store>, ContentError> {
+        self.home.get().ok_or_else(|| ContentError::Opening {
+            disk: self.data.clone(),
+        })
     }
 
     /// Waits until no disk is opening.
     pub async fn opened(&self) {
         // The sender lives as long as `self`.
-        let _ = self.opening.subscribe().wait_for(BTreeSet::is_empty).await;
+        let _ = self.opening.subscribe().wait_for(BTreeMap::is_empty).await;
     }
 
     /// Removes and returns the stores that were taken out. Their disks are listed as failed.
@@ -195,17 +265,29 @@ impl Disks {
             .sum()
     }
 
+    /// Returns the stores of the added disks that are in service.
+    pub(super) fn added_stores(&self) -> Vec<Arc<Store>> {
+        let mut stores = self.stores();
+        stores.retain(|store| !store.is_home());
+        stores
+    }
+
+    /// Whether no added disk has an open store.
     pub(super) fn is_single(&self) -> bool {
-        self.stores.read().len() == 1
+        self.stores.read().iter().all(|store| store.is_home())
     }
 
     /// Returns the store that has `id`, or else the home store. The chunk may move before it is read.
-    pub fn store_of(&self, id: ChunkId) -> Arc<Store> {
-        if self.is_single() {
-            return self.home.clone();
+    ///
+    /// # Errors
+    /// [`ContentError::Opening`] in place of the home store.
+    pub fn store_of(&self, id: ChunkId) -> Result<Arc<Store>, ContentError> {
+        if !self.is_single()
+            && let Some(store) = self.find(|store| store.content.contains(id).then(|| store.clone()))
+        {
+            return Ok(store);
         }
-        let found = self.find(|store| store.content.contains(id).then(|| store.clone()));
-        found.unwrap_or_else(|| self.home.clone())
+        self.home_store()
     }
 
     /// Whether a store has `id` and has flushed it.
@@ -231,7 +313,9 @@ impl Disks {
     /// Whether a disk is opening, is missing or has failed.
     pub fn lacks_disk(&self) -> bool {
         let stores = self.stores.read();
-        !stores.iter().all(|store| store.is_in_service()) || !self.absent.lock().is_empty()
+        !stores.iter().all(|store| store.is_in_service())
+            || !self.absent.lock().is_empty()
+            || self.home.get().is_none()
     }
 
     /// Returns the number of stores that have `id`.
@@ -257,8 +341,12 @@ impl Disks {
     /// Writes `chunk`; it is on a disk when this returns. If a disk is full, fails or stalls, the next one is
     /// tried.
     pub async fn put(&self, chunk: Chunk) -> Result<(), ContentError> {
+        // The leader learns too late that a burst has reached the space that is kept for the log.
+        if self.is_opening() && self.home.get().is_some() && !self.holds(chunk.id()) {
+            return self.put_within(self.known_space().space_bytes, chunk).await;
+        }
         if self.is_single() {
-            return self.home.put(chunk).await;
+            return self.require_home()?.put(chunk).await;
         }
         self.put_on_any(chunk).await
     }
@@ -279,9 +367,13 @@ impl Disks {
     /// Whether recovery may store another `bytes`. While a disk is absent, its chunks must not take the
     /// headroom of the home disk, which is usually the system disk.
     pub fn has_room_to_recover(&self, bytes: u64) -> bool {
+        !self.lacks_disk()
+            || self.bytes_above_headroom() >= bytes + self.claimed_bytes.load(Ordering::Relaxed)
+    }
+
+    fn bytes_above_headroom(&self) -> u64 {
         let room = |store: &Arc<Store>| store.free_bytes().saturating_sub(store.headroom_bytes());
-        let needed_bytes = bytes + self.recovering_bytes.load(Ordering::Relaxed);
-        !self.lacks_disk() || self.stores().iter().map(room).sum::<u64>() >= needed_bytes
+        self.stores().iter().map(room).sum()
     }
 
     /// Like [`Disks::put`], for a chunk that recovery has fetched. Fails unless there
@@ -290,12 +382,17 @@ impl Disks {
         if !self.lacks_disk() {
             return self.put(chunk).await;
         }
+        self.put_within(self.bytes_above_headroom(), chunk).await
+    }
+
+    /// Writes `chunk` if it fits into `room_bytes` beside the other chunks that are being written this way.
+    async fn put_within(&self, room_bytes: u64, chunk: Chunk) -> Result<(), ContentError> {
         let bytes = u64::from(chunk.length());
-        if !self.has_room_to_recover(bytes) {
+        let claimed_bytes = self.claimed_bytes.fetch_add(bytes, Ordering::Relaxed);
+        scopeguard::defer! { self.claimed_bytes.fetch_sub(bytes, Ordering::Relaxed); }
+        if claimed_bytes + bytes > room_bytes {
             return Err(ContentError::NoSpace);
         }
-        self.recovering_bytes.fetch_add(bytes, Ordering::Relaxed);
-        scopeguard::defer! { self.recovering_bytes.fetch_sub(bytes, Ordering::Relaxed); }
         // Even with one store left, this path deducts each chunk from the measured space.
         self.put_on_any(chunk).await
     }
@@ -306,7 +403,8 @@ impl Disks {
         mut stores: Vec<Arc<Store>>,
         chunk: Chunk,
     ) -> Result<Arc<Store>, ContentError> {
-        let mut failure = ContentError::NoSpace;
+        // While the home store opens, the node is not known to be full.
+        let mut failure = self.require_home().err().unwrap_or(ContentError::NoSpace);
         stores.retain(|store| !store.is_retiring());
         while let Some(at) = choose(&stores, &chunk) {
             let store = stores.remove(at);
@@ -323,14 +421,14 @@ impl Disks {
                 let duplicates = self.duplicates.clone();
                 let id = chunk.id();
                 let others = stores.clone();
-                let home = self.home.clone();
+                let late = store.clone();
                 quorumfs_runtime::spawn(async move {
                     if put.await.is_ok() {
                         duplicates.add(id);
                         // If the chunk was deleted meanwhile, it has now reappeared, like the chunks of a
                         // disk that returns.
                         if !others.iter().any(|other| other.content.contains(id)) {
-                            home.next_generation();
+                            late.next_generation();
                         }
                     }
                 });
@@ -359,16 +457,14 @@ impl Disks {
         length: u32,
     ) -> Result<ChunkRange, ContentError> {
         loop {
-            let was_opening = self.is_opening();
-            let store = self.store_of(id);
+            let opened = self.require_opened();
+            let store = self.store_of(id)?;
             if let Some(range) = store.read_cached(id, offset, length) {
                 return Ok(range);
             }
             match store.read(move |content| content.read(id, offset, length)).await {
                 Err(error) if self.must_look_again(id, &store, &error) => {}
-                Err(ContentError::NotFound { .. }) if was_opening => {
-                    return Err(ContentError::Opening { id });
-                }
+                Err(missing @ ContentError::NotFound { .. }) => return opened.and(Err(missing)),
                 result => return result,
             }
         }
@@ -377,13 +473,11 @@ impl Disks {
     /// Reads all of `id` from its disk and checks it. Returns digest and length. Blocking.
     pub fn verify(&self, id: ChunkId) -> Result<(Sha256, u32), ContentError> {
         loop {
-            let was_opening = self.is_opening();
-            let store = self.store_of(id);
+            let opened = self.require_opened();
+            let store = self.store_of(id)?;
             match store.inspect(move |content| content.verify(id)) {
                 Err(error) if self.must_look_again(id, &store, &error) => {}
-                Err(ContentError::NotFound { .. }) if was_opening => {
-                    return Err(ContentError::Opening { id });
-                }
+                Err(missing @ ContentError::NotFound { .. }) => return opened.and(Err(missing)),
                 result => return result,
             }
         }
@@ -394,7 +488,9 @@ impl Disks {
         if !self.contains(id) {
             return false;
         }
-        let store = self.store_of(id);
+        let Ok(store) = self.store_of(id) else {
+            return false;
+        };
         store
             .read(move |content| Ok(content.differs(id, sha256, length)))
             .await
@@ -407,7 +503,7 @@ impl Disks {
 
     /// Returns the location of `id`, if a mount on this machine may read it from there.
     pub async fn place(&self, id: ChunkId, offset: u32, length: u32) -> Option<ChunkPlace> {
-        let store = Some(self.store_of(id)).filter(|store| store.shares_locations())?;
+        let store = self.store_of(id).ok().filter(|store| store.shares_locations())?;
         store
             .read(move |content| content.place(id, offset, length))
             .await
@@ -576,8 +672,11 @@ impl Disks {
 
     /// Returns the files that were quarantined because they are partly unreadable. Blocks on the home disk.
     pub fn quarantined_files(&self) -> Vec<PathBuf> {
-        let mut files = self.home().quarantined_files();
-        for store in &self.stores()[1..] {
+        let mut files = self
+            .home()
+            .map(|home| home.quarantined_files())
+            .unwrap_or_default();
+        for store in self.added_stores() {
             files.extend_from_slice(&store.observed.lock().quarantined_files);
         }
         files
@@ -585,16 +684,27 @@ impl Disks {
 
     /// Measures the home disk, and returns [`Self::known_space`]. Blocks on that disk.
     pub fn space(&self) -> Result<Space, ContentError> {
-        self.home.measure()?;
+        self.home_space()?;
         Ok(self.known_space())
+    }
+
+    /// Measures the home disk, even while its store opens. Blocks on that disk.
+    pub fn home_space(&self) -> Result<Space, ContentError> {
+        if let Some(home) = self.home.get() {
+            return home.measure();
+        }
+        let space = ContentStore::space_before_opening(&self.home_directory())?;
+        self.note_opening_space(&self.data, space);
+        Ok(space)
     }
 
     /// Returns the space of the disks that accept chunks, less what the draining disks will need of it. The
     /// chunks that were stored since a disk's last measurement are deducted.
     pub fn known_space(&self) -> Space {
-        let mut all = self.home.observed.lock().space;
+        let home = self.home.get();
+        let mut all = home.map(|home| home.observed.lock().space).unwrap_or_default();
         let mut draining_bytes = 0;
-        for store in &self.stores()[1..] {
+        for store in self.added_stores() {
             if store.is_draining() {
                 draining_bytes += store.content.counts().1;
             }
@@ -606,26 +716,28 @@ impl Disks {
             all.available_bytes += space.available_bytes;
             all.space_bytes += store.free_bytes();
         }
-        // Writes wait for an opening disk before they leave the log and the metadata without space.
-        let kept_bytes = u64::from(self.is_opening()) * self.home.headroom_bytes() / 2;
+        // Chunks wait for an opening disk before they leave the log and the metadata without space.
+        let kept_bytes = u64::from(self.is_opening()) * home.map_or(0, |home| home.headroom_bytes() / 2);
         all.space_bytes = all.space_bytes.saturating_sub(draining_bytes + kept_bytes);
         all
     }
 
     /// Returns the part of [`Self::known_space`] that is free on the home disk.
     pub fn home_free_bytes(&self) -> u64 {
-        self.home.free_bytes()
+        self.home.get().map_or(0, |home| home.free_bytes())
     }
 
     /// Returns the status of each disk: home first, and the others by path.
     pub fn list(&self) -> Vec<DiskStatus> {
-        let opening = self.opening.borrow().clone();
         let stores = self.stores.read();
-        let mut list = Vec::from_iter(stores.iter().map(|store| status_of(store)));
+        let opening = self.opening.borrow().clone();
+        let home = opening.get(&self.data).filter(|_| self.home.get().is_none());
+        let mut list = Vec::from_iter(home.map(|space| opening_status(&self.data, true, space)));
+        list.extend(stores.iter().map(|store| status_of(store)));
         let absent = self.absent.lock();
         for (path, (state, problem)) in absent.iter() {
-            list.push(if opening.contains(path) {
-                absent_status(path, DiskState::Opening, None)
+            list.push(if let Some(space) = opening.get(path) {
+                opening_status(path, false, space)
             } else {
                 absent_status(path, *state, Some(problem.clone()))
             });
@@ -706,6 +818,16 @@ fn status_of(store: &Store) -> DiskStatus {
         chunks,
         used_bytes,
         ..DiskStatus::default()
+    }
+}
+
+fn opening_status(path: &Path, is_home: bool, space: &Space) -> DiskStatus {
+    let remainder_bytes = if is_home { 0 } else { REMAINDER_BYTES };
+    DiskStatus {
+        is_home,
+        capacity_bytes: space.capacity_bytes,
+        free_bytes: space.space_bytes.saturating_sub(remainder_bytes),
+        ..absent_status(path, DiskState::Opening, None)
     }
 }
 

@@ -8,7 +8,7 @@ pub(super) const MANY_ERRORS: u64 = 16;
 /// The state of a disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DiskState {
-    /// The node is reading the disk's index, so its chunks and its space are unknown.
+    /// The node is reading the disk's index, so its chunks are unknown, and it takes no new ones.
     Opening,
     /// The disk serves and accepts chunks.
     #[default]
@@ -72,9 +72,9 @@ pub struct DiskStatus {
     pub state: DiskState,
     /// The cause and the remedy, if the disk is lost or read-only, or if its drain cannot continue.
     pub problem: Option<String>,
-    /// Size of the filesystem; 0 if the disk is not in use.
+    /// Size of the filesystem; 0 if the disk is lost, or is opening and has not been measured.
     pub capacity_bytes: u64,
-    /// Bytes of file data that still fit; 0 unless the disk is active.
+    /// Bytes of file data that still fit; 0 unless the disk is active or opening.
     pub free_bytes: u64,
     /// Number of chunks on the disk.
     pub chunks: u64,

@@ -24,7 +24,7 @@ use crate::pacer::Pacer;
 
 /// Free space that does not count, so that the remainders of many full disks do not add up to space for a
 /// chunk.
-const REMAINDER_BYTES: u64 = 2 * CHUNK_BYTES_MAX as u64;
+pub(super) const REMAINDER_BYTES: u64 = 2 * CHUNK_BYTES_MAX as u64;
 /// Copying and verifying more than this would delay the other tasks of the runtime.
 const CACHED_READ_BYTES_MAX: u32 = 64 << 10;
 /// How long a disk that has rejected a chunk counts as full. Under a quota, statvfs(3) would keep showing
@@ -100,8 +100,9 @@ impl Store {
     /// Blocks while it measures the disk.
     pub(super) fn new(
         path: PathBuf,
-        content: ContentStore,
+        content: Arc<ContentStore>,
         is_home: bool,
+        pacer: Arc<Pacer>,
         generation: watch::Sender<u64>,
     ) -> Arc<Store> {
         let observed = Observed {
@@ -110,9 +111,9 @@ impl Store {
             ..Observed::default()
         };
         Arc::new(Store {
-            pacer: Arc::default(),
+            pacer,
             path,
-            content: Arc::new(content),
+            content,
             observed: Mutex::new(observed),
             reads: Operations::default(),
             changes: Operations::default(),

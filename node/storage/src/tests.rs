@@ -45,7 +45,8 @@ fn three_stores(root: &Path, free_gib: [u64; 3]) -> (Mover, Vec<Arc<Store>>) {
         std::fs::write(root.join(name).join(MARKER_FILE), "").unwrap();
         opened.unwrap().0
     };
-    let disks = Disks::single(open("home"));
+    let disks = Disks::new(&root.join("home"));
+    disks.attach_home(Arc::new(open("home")));
     for name in ["a", "b"] {
         disks.attach(disks.new_store(&root.join(name), open(name)));
     }
@@ -88,10 +89,10 @@ async fn large_chunks_follow_free_space() {
     let large = counts(&stores);
     assert!(large[0] < 6 && (12..38).contains(&large[1]), "{large:?}");
     disks.put(chunk(100, 10)).await.unwrap();
-    assert!(disks.home().holds(id(100)));
+    assert!(disks.home().unwrap().holds(id(100)));
     stores[0].observed.lock().space.space_bytes = 24 * GIB;
     disks.put(chunk(101, 10)).await.unwrap();
-    assert!(disks.holds(id(101)) && !disks.home().contains(id(101)));
+    assert!(disks.holds(id(101)) && !disks.home().unwrap().contains(id(101)));
     assert_eq!(disks.ids_after(Some(id(9)), 20), Vec::from_iter((10..30).map(id)));
 }
 
@@ -153,7 +154,7 @@ async fn a_source_is_kept_if_its_copy_has_gone_meanwhile() {
     blocking(move || {
         disks.discard(&dead(1)).unwrap();
         assert_eq!(counts(&stores), [1, 1, 1]);
-        disks.home().append(&chunk(1, 100)).unwrap();
+        disks.home().unwrap().append(&chunk(1, 100)).unwrap();
         stores[2].take_out("it has failed");
         let moved = vec![(id(1), stores[1].clone()), (id(2), stores[2].clone())];
         disks.drop_moved(&stores[0], moved).unwrap();
@@ -317,10 +318,44 @@ async fn chunks_are_unknown_until_the_last_disk_is_open() {
 }
 
 #[tokio::test]
+async fn the_home_store_opens_like_any_other() {
+    let root = tempfile::tempdir().unwrap();
+    let [data, added] = ["home", "a"].map(|name| root.path().join(name));
+    let open = |path: &Path| {
+        ContentStore::open(&path.join("content"), ContentOptions::default())
+            .unwrap()
+            .0
+    };
+    let names_home = |error| matches!(error, ContentError::Opening { disk } if disk == data);
+    let home = open(&data);
+    home.put(chunk(1, 100)).await.unwrap();
+    let disks = Disks::new(&data);
+    assert!(disks.is_opening() && disks.may_have_replicas());
+    assert!(names_home(disks.put(chunk(2, 100)).await.unwrap_err()));
+    assert_eq!(disks.space().unwrap().space_bytes, 0);
+    let listed = &disks.list()[0];
+    assert!(listed.is_home && listed.state == DiskState::Opening && listed.free_bytes > 0);
+
+    disks.attach(disks.new_store(&added, open(&added)));
+    disks.put(chunk(2, 100)).await.unwrap();
+    disks.read_async(id(2), 0, 100).await.unwrap();
+    assert!(names_home(disks.read_async(id(1), 0, 100).await.unwrap_err()));
+    assert!(names_home(disks.verify(id(1)).unwrap_err()));
+
+    let generation = disks.generation();
+    disks.attach_home(Arc::new(home));
+    assert!(generation.has_changed().unwrap() && !disks.lacks_disk());
+    disks.read_async(id(1), 0, 100).await.unwrap();
+    let listed = Vec::from_iter(disks.list().into_iter().map(|disk| (disk.path, disk.state)));
+    assert_eq!(listed, [(data, DiskState::Active), (added, DiskState::Active)]);
+}
+
+#[tokio::test]
 async fn a_start_waits_for_no_disk() {
     let root = tempfile::tempdir().unwrap();
     let (home, _) = ContentStore::open(&root.path().join("home/content"), ContentOptions::default()).unwrap();
-    let disks = Disks::single(home);
+    let disks = Disks::new(&root.path().join("home"));
+    disks.attach_home(Arc::new(home));
     // Reading these markers blocks until the test closes them.
     let paths = ["a", "b"].map(|name| root.path().join(name));
     let markers = paths.each_ref().map(|path| {

@@ -109,6 +109,11 @@ pub struct DiskSummary {
 }
 
 impl DiskSummary {
+    /// Whether the disk's chunks are not known yet, so that `stored_bytes` omits them.
+    pub fn is_opening(&self) -> bool {
+        self.state == "opening"
+    }
+
     /// Whether the member has lost the disk's space, and unless it is read-only, its chunks.
     pub fn is_lost(&self) -> bool {
         matches!(self.state.as_str(), "missing" | "failed" | "read-only")
@@ -129,7 +134,7 @@ pub struct LocalDisk {
     pub problem: Option<String>,
     /// The size of the filesystem.
     pub capacity_bytes: u64,
-    /// The free space for file data; 0 unless the disk is active.
+    /// The free space for file data; 0 unless the disk is active or opening.
     pub available_bytes: u64,
     /// The size of the chunks on the disk.
     pub stored_bytes: u64,

@@ -1,4 +1,4 @@
-//! Nodes that start while their added disks take long to open.
+//! Nodes that start while their disks take long to open.
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd as _;
@@ -24,9 +24,13 @@ struct SlowDisk {
 
 impl SlowDisk {
     fn new(sandbox: &Sandbox, slot: usize) -> SlowDisk {
+        SlowDisk::at(&disk_of(sandbox, slot))
+    }
+
+    fn at(directory: &Path) -> SlowDisk {
         let lease = |number: u32| {
             let name = format!("content/segment-{number:08x}-{number:016x}");
-            let file = File::create(disk_of(sandbox, slot).join(name)).expect("create");
+            let file = File::create(directory.join(name)).expect("create");
             // Without an owner, the lease sends no signal.
             for (command, argument) in [(libc::F_SETLEASE, libc::F_WRLCK), (libc::F_SETOWN, 0)] {
                 // SAFETY: the descriptor is open, and these commands take an integer.
@@ -156,6 +160,22 @@ fn assert_unknown(cluster: &Cluster, opening: &[usize], before: &[u64]) {
     }
 }
 
+/// Returns the size that `df` shows, in MiB.
+fn size_mib(mount: &Mount) -> u64 {
+    let size = shell(&format!(
+        "df -m --output=size '{}' | tail -1",
+        mount.directory().display()
+    ));
+    size.trim().parse().expect("a number")
+}
+
+/// Checks that `df` shows nearly the `weight_bytes` that the only node had with all its disks.
+fn assert_counted(mount: &Mount, weight_bytes: u64) {
+    wait_for("`df` counts the opening disk", PATIENCE, || {
+        size_mib(mount).abs_diff(weight_bytes >> 20) < (weight_bytes >> 20) / 10
+    });
+}
+
 fn wait_healthy(cluster: &Cluster) {
     wait_for("the status is 0", HANG, || {
         cluster.quorumfs(&[1], &["status"]).status.success()
@@ -169,18 +189,32 @@ fn lone_node_waits_for_its_disk() {
     let scrubbed = || number(&ask(&cluster, 1, "/repair/status"), "verified_chunks");
     let slow = SlowDisk::new(&sandbox, 1);
     let mount = start(&cluster);
+    assert_counted(&mount, weights[0]);
     let reading = begin_reading(mount.directory(), &files);
     // If this process had the file open, each child's close of it would wait for the write too.
     let large = mount.path("large").display().to_string();
     let script = format!("dd if=/dev/urandom of='{large}' bs=1M count={HOME_MIB} conv=fsync status=none");
     let writing = thread::spawn(move || shell(&script));
     cluster.wait_status(1, "Writes wait for their space");
+    cluster
+        .http(1)
+        .post("/upload/small", "it travels in the log")
+        .expect(&[201]);
+    assert_eq!(ask(&cluster, 1, "/disks")["disks"][1]["state"], "opening");
     // Other software takes part of the reserve, so the write must also wait until chunks have left this disk.
     posix::fill_disk(&sandbox.path("home-1/ballast"), 16 << 20);
     // This outlasts the time after which a silent disk has failed.
-    for _ in 0..3 {
-        assert_unknown(&cluster, &[1], &weights);
-    }
+    assert_unknown(&cluster, &[1], &weights);
+    let mut verified = files
+        .iter()
+        .map(|(name, ..)| cluster.quorumfs(&[1], &["verify", name]));
+    let verified = verified.find(|done| !done.status.success());
+    let said = String::from_utf8(verified.expect("a file is on the added disk").stdout).expect("text");
+    assert!(
+        said.contains("disk-1 is still opening") && !said.contains("no healthy"),
+        "{said}"
+    );
+    assert_unknown(&cluster, &[1], &weights);
     assert_eq!(scrubbed(), 0, "a scrub pass would omit the disk");
     assert!(!reading.is_finished() && !writing.is_finished());
 
@@ -188,6 +222,89 @@ fn lone_node_waits_for_its_disk() {
     reading.join().expect("the reads succeed");
     writing.join().expect("the write waits for the disk");
     wait_healthy(&cluster);
+}
+
+#[test]
+fn data_directory_opens_in_the_background() {
+    let sandbox = Sandbox::light("opening-home");
+    let cluster = Cluster::builder(&sandbox)
+        .nodes(1)
+        .for_faults()
+        .data_directory(1, sandbox.small_disk("home", 1024))
+        .start();
+    cluster.wait_feature_level();
+    let mut random = Random::seeded(1);
+    let mut files = upload(&cluster, 1, "before", [100, 200_000].into_iter(), &mut random);
+    cluster.wait_at_rest();
+    let weights = weights(&cluster);
+    cluster.kill(1);
+
+    let home = cluster.data_directory(1);
+    let slow = SlowDisk::at(home);
+    // The second start must find the data that only the log has, although the metadata is past it.
+    for folder in ["first", "second"] {
+        cluster.kill_all();
+        cluster.start_all();
+        cluster.wait_ready();
+        files.extend(upload(
+            &cluster,
+            1,
+            folder,
+            [1, 5_000, 30_000].into_iter(),
+            &mut random,
+        ));
+        wait_for("the metadata is flushed", HANG, || {
+            home.join("wal/unstored").exists()
+        });
+        cluster.wait_status(1, "data of node 1 is opening");
+    }
+    let mount = cluster.mount();
+    posix::write_synced(&mount.path("small"), b"small").expect("write");
+    assert_counted(&mount, weights[0]);
+    let reading = begin_reading(mount.directory(), &files);
+    let large = mount.path("large").display().to_string();
+    let script = format!("dd if=/dev/urandom of='{large}' bs=1M count=2 conv=fsync status=none");
+    let writing = thread::spawn(move || shell(&script));
+    thread::sleep(PATIENCE);
+    assert_eq!(ask(&cluster, 1, "/disks")["disks"][0]["state"], "opening");
+    assert!(!reading.is_finished() && !writing.is_finished());
+
+    drop(slow);
+    reading.join().expect("the reads succeed");
+    writing.join().expect("the write waits for the disk");
+    wait_healthy(&cluster);
+    assert_eq!(ask(&cluster, 1, "/recovery/status")["lost_chunks"], 0);
+}
+
+#[test]
+fn peers_serve_a_node_whose_data_directory_opens() {
+    let sandbox = Sandbox::light("opening-home-peers");
+    let cluster = Cluster::start_for_faults(&sandbox);
+    let mut random = Random::seeded(1);
+    let mut files = upload(&cluster, 1, "before", [100, 200_000].into_iter(), &mut random);
+    cluster.wait_at_rest();
+    cluster.kill(1);
+    let slow = SlowDisk::at(cluster.data_directory(1));
+    cluster.start_node(1);
+    cluster.wait_ready();
+    files.extend(upload(
+        &cluster,
+        1,
+        "three",
+        [100, 2_000_000].into_iter(),
+        &mut random,
+    ));
+    // The quorum now needs the opening node.
+    cluster.kill(3);
+    files.extend(upload(&cluster, 1, "two", [100, 30_000].into_iter(), &mut random));
+    assert_served(&cluster, 1, &files);
+    assert_eq!(ask(&cluster, 1, "/disks")["disks"][0]["state"], "opening");
+
+    drop(slow);
+    cluster.start_node(3);
+    wait_healthy(&cluster);
+    let recovery = cluster.recovery_status(1).expect("a status");
+    assert!(recovery.held_chunks >= recovery.referenced_chunks, "{recovery:?}");
 }
 
 #[test]

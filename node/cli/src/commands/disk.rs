@@ -74,6 +74,11 @@ pub fn run(connection: &Connection, action: Option<&DiskAction>, json: bool) -> 
     for disk in disks {
         let [capacity, stored, free] =
             [disk.capacity_bytes, disk.stored_bytes, disk.available_bytes].map(size);
+        let stored = if disk.state == "opening" {
+            "unknown".into()
+        } else {
+            stored
+        };
         let note = if disk.home { " (data directory)" } else { "" };
         rows.push([
             slot.to_string(),

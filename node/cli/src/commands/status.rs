@@ -241,7 +241,11 @@ impl Status {
             slot,
             role.into(),
             member.http_address.clone(),
-            size(report.chunk_bytes_held),
+            if report.disks.iter().any(DiskSummary::is_opening) {
+                "unknown".into()
+            } else {
+                size(report.chunk_bytes_held)
+            },
             size(report.available_bytes),
             format!("{:.0}", report.operations_per_s),
             report.version.clone(),
@@ -258,7 +262,8 @@ fn disk_row(disk: &DiskSummary) -> [String; 7] {
     let is_in_use = disk.capacity_bytes > 0;
     let [stored, free] = [disk.stored_bytes, disk.available_bytes]
         .map(|bytes| if is_in_use { size(bytes) } else { String::new() });
-    ["", label, &disk.path, &stored, &free, "", ""].map(String::from)
+    let stored = if disk.is_opening() { "unknown" } else { &stored };
+    ["", label, &disk.path, stored, &free, "", ""].map(String::from)
 }
 
 /// Returns the failures that the cluster survives.

@@ -45,7 +45,7 @@ fn is_due(context: &Context) -> anyhow::Result<bool> {
     let Some(copy_bytes) = context.metadata.shrunk_bytes()? else {
         return Ok(false);
     };
-    let space = context.content.home().space()?;
+    let space = context.content.home_space()?;
     let is_low = |free_bytes| spare_bytes(free_bytes, space.capacity_bytes) < 0;
     let left_bytes = space.space_bytes.saturating_sub(copy_bytes);
     Ok(left_bytes >= GROWTH_BYTES && is_low(left_bytes) == is_low(space.space_bytes))

@@ -243,8 +243,10 @@ impl Sweeper {
     /// Discards this node's replica of a chunk if the chunk is dead; returns the bytes of disk that were
     /// freed.
     pub async fn delete(&self, id: ChunkId) -> Result<u64, DeleteError> {
+        let opened = self.context.content.require_opened();
         // Check this before the barrier, so that the view below includes the session that stored the chunk.
         if !self.context.content.contains(id) {
+            opened.map_err(unavailable)?;
             return Err(DeleteError::NotHeld);
         }
         self.context.catch_up().await.map_err(unavailable)?;

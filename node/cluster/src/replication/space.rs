@@ -42,7 +42,7 @@ use quorumfs_consensus::transport::{Peer, Purpose};
 use quorumfs_content::ContentOptions;
 use quorumfs_metadata::{StorageFault, View};
 use quorumfs_node_storage::{DiskState, DiskStatus};
-use quorumfs_planner::reports::{NodeSpace, QuorumSpace, Reports};
+use quorumfs_planner::reports::{ExpectedSpace, NodeSpace, QuorumSpace, Reports};
 use quorumfs_planner::space::{Claims, SpaceView};
 use quorumfs_planner::spread::Spread;
 use quorumfs_planner::thresholds::{AMPLE_BYTES, FULL_BYTES, RESUME_BYTES, spare_bytes};
@@ -126,6 +126,7 @@ impl SpaceMonitor {
             .now_and_every(IDLE_INTERVAL)
             .on(|monitor| monitor.context.consensus.next_applied())
             .on_change(|monitor| monitor.asked.subscribe())
+            .on_change(|monitor| monitor.context.content.generation())
             .start_with_state(Self::check);
         monitor
     }
@@ -199,10 +200,11 @@ impl SpaceMonitor {
             .content
             .list()
             .into_iter()
-            .filter(|disk| disk.state == DiskState::Active);
+            .filter(takes_data_once_open);
         let reserve_bytes: u64 = active.map(|disk| reserve_of(disk.capacity_bytes)).sum();
         let kept_bytes = reserve_bytes + self.context.consensus.empty_log_bytes();
         self.own()
+            .once_open()
             .capacity_bytes
             .saturating_sub(kept_bytes)
             .max(FULL_BYTES)
@@ -235,6 +237,12 @@ impl SpaceMonitor {
     /// Like [`Self::quorum_has_space`], after another `bytes` of file data.
     pub fn quorum_has_space_for(&self, bytes: u64) -> bool {
         self.quorum_space_now(self.reserved_bytes().saturating_add(bytes)) != QuorumSpace::Full
+    }
+
+    /// Whether a write whose data travels in the log fits, and leaves `bytes` free, once the disks are open.
+    pub fn quorum_takes_inline_data(&self, bytes: u64) -> bool {
+        self.decide(|reports| reports.for_inline_data(bytes, self.reserved_bytes(), self.accepted_bytes()))
+            != QuorumSpace::Full
     }
 
     /// Returns `false` if a quorum is reachable but too few nodes have space even for a restore.
@@ -401,10 +409,16 @@ impl SpaceMonitor {
         let measured = self.report();
         let available_bytes = measured.available_bytes;
         let needed = |had_space| if had_space { FULL_BYTES } else { RESUME_BYTES };
-        // Inline data must leave the log for the home store, however much space the other disks have.
-        let is_only_home_full = measured.added_available_bytes >= RESUME_BYTES
-            && self.context.content.home_free_bytes() < needed(before.has_log_space);
         let disks = self.context.content.list();
+        // Inline data must leave the log for the home store, however much space the other disks have.
+        let may_have_other_space = measured.added_available_bytes >= RESUME_BYTES
+            || disks
+                .iter()
+                .any(|disk| !disk.is_home && disk.state == DiskState::Opening);
+        let is_only_home_full = may_have_other_space
+            && disks
+                .iter()
+                .any(|disk| disk.is_home && disk.free_bytes < needed(before.has_log_space));
         let added = disks
             .iter()
             .filter(|disk| !disk.is_home && disk.state == DiskState::Active);
@@ -418,20 +432,23 @@ impl SpaceMonitor {
         let now = NodeSpace {
             accepted_before,
             capacity_bytes: space.capacity_bytes,
-            has_content_space: available_bytes >= needed(before.has_content_space),
+            has_content_space: available_bytes >= needed(before.once_open().has_content_space),
             has_log_space: self.context.consensus.has_room() && !is_only_home_full,
             has_metadata_reserve: self.context.consensus.has_metadata_reserve(),
             has_lost_disk: omits_disk(space.capacity_bytes, &disks),
             awaits_disk: awaits_disk(space.capacity_bytes, &disks),
+            expected: expected_space(space.capacity_bytes, &disks),
             can_relieve_home: can_relieve_home(&disks),
             ..measured
         };
-        if before.has_space() && !now.has_space() {
+        let had_space = before.once_open().has_space();
+        let has_space = now.once_open().has_space();
+        if had_space && !has_space {
             warn!(
                 available_bytes,
                 "the disk is full; only changes that free space are accepted"
             );
-        } else if !before.has_space() && now.has_space() {
+        } else if !had_space && has_space {
             info!(available_bytes, "the disk has free space again");
         }
         *self.own.lock() = now;
@@ -447,13 +464,14 @@ impl SpaceMonitor {
         if better.is_empty() {
             return;
         }
+        let state = if own.awaits_disk { "opening" } else { "full" };
         match self.context.consensus.transfer_to_any(better).await {
             Ok(to) => info!(
                 to = to.slot,
-                "the disk of this node is full; transferring leadership"
+                "the disk of this node is {state}; transferring leadership"
             ),
             Err(error) => {
-                warn!(%error, "the disk of this node is full, but leadership cannot be transferred; trying again")
+                warn!(%error, "the disk of this node is {state}, but leadership cannot be transferred; trying again")
             }
         }
     }
@@ -526,6 +544,7 @@ impl SpaceMonitor {
             has_metadata_reserve: status.has_metadata_reserve,
             has_lost_disk: omits_disk(status.capacity_bytes, &disks),
             awaits_disk: awaits_disk(status.capacity_bytes, &disks),
+            expected: expected_space(status.capacity_bytes, &disks),
             can_relieve_home: can_relieve_home(&disks),
         };
         if node == self.context.consensus.id() {
@@ -709,12 +728,34 @@ fn awaits_disk(capacity_bytes: u64, disks: &[DiskStatus]) -> bool {
     active_bytes > capacity_bytes || disks.iter().any(|disk| disk.state == DiskState::Opening)
 }
 
+/// Returns the space of a node that [awaits](awaits_disk) some of its `disks`, if their sizes are known.
+fn expected_space(capacity_bytes: u64, disks: &[DiskStatus]) -> Option<ExpectedSpace> {
+    let is_unknown = |disk: &DiskStatus| disk.state == DiskState::Opening && disk.capacity_bytes == 0;
+    if !awaits_disk(capacity_bytes, disks) || disks.iter().any(is_unknown) {
+        return None;
+    }
+    let taking = || disks.iter().filter(|disk| takes_data_once_open(disk));
+    let draining = disks.iter().filter(|disk| disk.state == DiskState::Draining);
+    let draining_bytes = draining.map(|disk| disk.used_bytes).fold(0, u64::saturating_add);
+    let free_bytes = taking().map(|disk| disk.free_bytes).fold(0, u64::saturating_add);
+    Some(ExpectedSpace {
+        capacity_bytes: taking()
+            .map(|disk| disk.capacity_bytes)
+            .fold(0, u64::saturating_add),
+        available_bytes: free_bytes.saturating_sub(draining_bytes),
+    })
+}
+
+fn takes_data_once_open(disk: &DiskStatus) -> bool {
+    matches!(disk.state, DiskState::Active | DiskState::Opening)
+}
+
 /// Whether the home disk among a node's `disks` has chunks, and another disk has space for them.
 fn can_relieve_home(disks: &[DiskStatus]) -> bool {
     disks.iter().any(|disk| disk.is_home && disk.used_bytes > 0)
         && disks
             .iter()
-            .any(|disk| !disk.is_home && disk.free_bytes >= RESUME_BYTES)
+            .any(|disk| !disk.is_home && disk.state == DiskState::Active && disk.free_bytes >= RESUME_BYTES)
 }
 
 /// Returns the bytes that new data leaves free on a disk of `capacity_bytes`.

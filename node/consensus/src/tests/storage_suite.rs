@@ -54,7 +54,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, Guard> for OnDisk {
         let directory = folder.path().join("log");
         let flusher = Flusher::start(
             metadata.clone(),
-            content,
+            Some(content),
             log.clone(),
             fatal.clone(),
             age_max,

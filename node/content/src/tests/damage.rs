@@ -411,6 +411,12 @@ fn a_segment_of_a_later_version_is_refused() {
         matches!(refused, Err(ContentError::UnknownVersion { found: 9, .. })),
         "{refused:?}"
     );
+    // A crash has left a newer segment without a header.
+    writable_new(
+        &folder.path().join(super::super::segment::file_name(5, 77)),
+        1 << 20,
+    );
+    assert!(ContentStore::require_known_format(folder.path()).is_err());
 }
 
 #[test]

@@ -319,6 +319,8 @@ fn hardware(families: &mut Families, report: &HardwareReport) {
             .map(|disk| gauge(&[("path", &disk.path)], value(disk) as f64))
             .collect()
     };
+    let counted = report.disks.iter().filter(|disk| !disk.is_opening());
+    let stored = counted.map(|disk| gauge(&[("path", &disk.path)], disk.stored_bytes as f64));
     let if_known = |value: Option<u64>| Vec::from_iter(value.map(|value| gauge(&[], value as f64)));
     let weight = gauge(
         &[("zone", report.zone.as_deref().unwrap_or_default())],
@@ -329,7 +331,7 @@ fn hardware(families: &mut Families, report: &HardwareReport) {
         "quorumfs_disk_errors" "Replicas on the disk that have failed their check in the last months." disks(|disk| disk.errors),
         "quorumfs_disk_capacity_bytes" "Size of the disk's filesystem." disks(|disk| disk.capacity_bytes),
         "quorumfs_disk_available_bytes" "Bytes of file data that the disk still accepts." disks(|disk| disk.available_bytes),
-        "quorumfs_disk_stored_bytes" "Bytes of the replicas on the disk." disks(|disk| disk.stored_bytes),
+        "quorumfs_disk_stored_bytes" "Bytes of the replicas on the disk." stored.collect(),
         "quorumfs_weight_bytes" "This node's weight in the layout table." vec![weight],
         "quorumfs_witness_available_bytes" "Bytes that witnesses can still take in place of an absent node." if_known(space.witness_available_bytes),
         "quorumfs_rebalance_remaining_seconds" "Estimated time until the rebalance ends." if_known(rebalance.seconds_to_go),

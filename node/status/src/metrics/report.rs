@@ -19,6 +19,7 @@ use quorumfs_node_leader::metrics::Rate;
 use quorumfs_node_leader::metrics::kinds::{Endpoint, OperationKind, RefusalKind};
 use quorumfs_node_leader::metrics::{Metrics, STATUS_CLASSES};
 use quorumfs_node_storage::Disks;
+use quorumfs_proto::measure::Distribution;
 
 /// Returns all counters at this moment.
 pub fn gather(
@@ -31,7 +32,7 @@ pub fn gather(
     let consensus = &context.consensus;
     let (operations, http) = calls(metrics);
     let mounts = metrics.mounts.rows();
-    let own = space.own();
+    let own = space.own().once_open();
     let memory = memory(consensus, &context.content);
     MetricsReport {
         slot: consensus.id().slot,
@@ -247,7 +248,9 @@ fn content(content: &Disks) -> ContentReport {
         bytes,
         puts: counts.puts,
         flushes: counts.flushes,
-        flush_latency: content.home().flush_times(),
+        flush_latency: content
+            .home()
+            .map_or_else(|| Distribution::default().snapshot(), |home| home.flush_times()),
         puts_per_flush: ratio(counts.puts, counts.flushes).unwrap_or_default(),
     }
 }

@@ -32,6 +32,10 @@ const _: () = assert!(BATCH_CHUNKS <= HELD_IDS_MAX);
 impl Recovery {
     /// Releases the data from the log that enough other nodes hold.
     pub(super) async fn release_from_log(self: Arc<Self>) -> StepResult {
+        // A store that is opening will take the data, which would have to be fetched again otherwise.
+        if self.context.content.home().is_none() {
+            return Ok(Step::Idle);
+        }
         if self.context.consensus.take_stored_late() {
             // These chunks were stored after their entries were applied, so they have not been checked for
             // excess replicas.

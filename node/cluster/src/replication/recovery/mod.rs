@@ -341,7 +341,7 @@ impl Recovery {
     fn pass(&self) -> Result<(), Failure> {
         let began = Instant::now();
         let began_unix_ms = unix_ms();
-        if let Err(error) = self.context.content.home().check_files() {
+        if let Some(Err(error)) = self.context.content.home().map(|home| home.check_files()) {
             warn!(%error, "the check of the chunk files failed");
         }
         let dropped = self.context.consensus.effects_sent_and_dropped().1;

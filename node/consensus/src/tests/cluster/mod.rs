@@ -426,6 +426,53 @@ async fn a_snapshot_leaves_the_content_that_the_log_alone_had() {
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
+async fn the_log_keeps_inline_data_until_the_chunk_store_opens() {
+    let mut cluster = Cluster::start(1, |options| {
+        options.wal.file_bytes = 32 << 10;
+        options.snapshot_entries = 20;
+        options.keep_log_bytes = 0;
+    })
+    .await;
+    cluster.open_sessions(1..2).await;
+    let node = cluster.leader().await;
+    cluster.node_mut(node).opens_late = true;
+    let status = |cluster: &Cluster| cluster.node(node).consensus().status();
+    let payload = Bytes::from(vec![7; 20_000]);
+    let mut chunks = Vec::new();
+    let mut first_index = None;
+    for sequences in [1..40, 40..80] {
+        cluster.kill(node);
+        cluster.restart(node).await;
+        for sequence in sequences {
+            let (command, id) = create_inline(1, sequence, &format!("file {sequence}"), payload.clone());
+            let result = cluster.propose(command).await;
+            assert!(matches!(result, ApplyResult::Outcome(Ok(_))), "{result:?}");
+            chunks.push(id);
+            first_index = first_index.or(status(&cluster).last_log);
+        }
+        // The next start replays none of these entries.
+        let metadata = cluster.node(node).metadata();
+        eventually("the metadata is flushed", || {
+            metadata.durable_position() == metadata.position()
+        })
+        .await;
+        assert!(status(&cluster).purged < first_index);
+    }
+    // The log decides, whatever a client has put under the same ID.
+    let false_chunk = quorumfs_proto::Chunk::new(chunks[0], Bytes::from_static(b"false")).unwrap();
+    cluster.node(node).content().append(&false_chunk).unwrap();
+
+    cluster.node(node).attach_content();
+    let content = cluster.node(node).content();
+    for id in chunks {
+        assert!(content.holds(id));
+        assert_eq!(*content.read_whole(id).unwrap().payload(), payload);
+    }
+    eventually("the log is purged", || status(&cluster).purged > first_index).await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]
 async fn readers_share_barrier_rounds() {
     let mut cluster = Cluster::start(3, steady).await;
     let leader = cluster.leader().await;

@@ -208,6 +208,8 @@ pub struct TestNode {
     append_streams: Arc<AtomicU64>,
     /// The time that each part of a snapshot takes to arrive, from the next transfer on.
     pub part_delay_ms: Arc<AtomicU64>,
+    /// Whether it starts without its chunk store, until [`TestNode::attach_content`].
+    pub opens_late: bool,
 }
 
 impl TestNode {
@@ -227,6 +229,7 @@ impl TestNode {
             running: None,
             append_streams: Arc::default(),
             part_delay_ms: Arc::default(),
+            opens_late: false,
         }
     }
 
@@ -256,7 +259,7 @@ impl TestNode {
         let member = self.member.clone();
         let options = self.options.clone();
         let metadata_too = metadata.clone();
-        let content_too = content.clone();
+        let content_too = (!self.opens_late).then(|| content.clone());
         let append_streams = self.append_streams.clone();
         let part_delay_ms = self.part_delay_ms.clone();
         let started = runtime.spawn(async move {
@@ -321,6 +324,11 @@ impl TestNode {
 
     pub fn content(&self) -> &ContentStore {
         &self.running.as_ref().unwrap().content
+    }
+
+    pub fn attach_content(&self) {
+        let running = self.running.as_ref().unwrap();
+        running.consensus.attach_content(running.content.clone()).unwrap();
     }
 
     /// Additional duration of each flush of its log; can be set at any time.
