@@ -49,7 +49,7 @@ mod compatibility {
     mod hashed;
     mod outdated;
     mod released;
-    mod upgrades;
+    pub(crate) mod upgrades;
 }
 
 /// The volume plugin and the CSI driver.

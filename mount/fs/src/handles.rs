@@ -187,6 +187,8 @@ pub struct InodeState<Put> {
     pub appended_end: Option<u64>,
     /// The error with which the cluster has rejected the creation of the file.
     pub lost_with: Option<FsError>,
+    /// The attributes before another client shortened the file below the pending data.
+    before_shortening: Option<Attributes>,
 }
 
 impl<Put> InodeState<Put> {
@@ -244,9 +246,20 @@ impl<Put> InodeState<Put> {
         let is_older = |committed: &Attributes| {
             (newer.content_version, newer.ctime) < (committed.content_version, committed.ctime)
         };
-        if !self.committed.as_ref().is_some_and(is_older) {
-            self.committed = Some(newer.clone());
+        if self.committed.as_ref().is_some_and(is_older) {
+            return;
         }
+        let replaced = self.committed.replace(newer.clone());
+        if self.is_clean() {
+            self.before_shortening = None;
+        } else if self.before_shortening.is_none() {
+            self.before_shortening = replaced.filter(|replaced| replaced.size > newer.size);
+        }
+    }
+
+    /// Returns the committed version that the pending data was written over, or a later one that is as long.
+    pub fn written_over(&self) -> Option<&Attributes> {
+        self.before_shortening.as_ref().or(self.committed.as_ref())
     }
 
     /// Like [`InodeState::update_attributes`], after a command of this mount has made this number of
@@ -254,6 +267,7 @@ impl<Put> InodeState<Put> {
     pub fn content_committed(&mut self, attributes: &Attributes, changes: u64) {
         self.base.committed(attributes.content_version, changes);
         self.update_attributes(attributes);
+        self.before_shortening = None;
         self.pending.committed(attributes.content_version);
     }
 
@@ -322,6 +336,14 @@ impl<Put> InodeState<Put> {
             (Some(committed), None) => committed.size,
             _ => 0,
         }
+    }
+
+    /// Like [`InodeState::committed_size`], for the version that is [`InodeState::written_over`].
+    pub fn size_written_over(&self) -> u64 {
+        let is_visible = self.pending.buffer().truncation().is_none();
+        self.written_over()
+            .filter(|_| is_visible)
+            .map_or(0, |base| base.size)
     }
 
     /// Whether a truncation is committed or queued without any data after it.
@@ -431,6 +453,7 @@ impl<Put> OpenFiles<Put> {
                     page_writers: 0,
                     appended_end: None,
                     lost_with: None,
+                    before_shortening: None,
                 }),
             }),
             use_count: 0,

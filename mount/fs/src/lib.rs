@@ -89,7 +89,7 @@ pub use self::at_risk::AtRisk;
 pub use self::caches::page_tail::{Order, Reader};
 pub use self::call_time::spawn_commit;
 pub use self::commit::may_be_first_part;
-pub use self::filesystem::replay::recover_saved_queue;
+pub use self::filesystem::replay::{RecoveredQueue, recover_saved_queue};
 pub use self::filesystem::{
     Allocation, Destination, Detached, Filesystem, MovedDirectories, NewFile, Opened, PathStep, Stored,
     Transfer, WritePosition,

@@ -23,9 +23,11 @@
 //! - No entry is dropped. If the disks are full, the queue waits. If the cluster rejects an entry, which
 //!   requires an eviction, its data is saved and later entries destroy nothing ([`rejection`]).
 
+mod completion;
 pub(crate) mod deferral;
 mod diversions;
 mod prediction;
+pub(crate) mod queue_file;
 mod recovery;
 mod rejection;
 mod reports;

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use quorumfs_client::{Client, ClientOptions};
-use quorumfs_text::printable;
+use quorumfs_text::{printable, quoted};
 
 use super::connect::description;
 use crate::contact::Contact;
@@ -15,7 +15,7 @@ pub fn recover(request: &MountRequest, contact: Contact, queue: &Path) -> anyhow
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let recovered = runtime.block_on(async {
+    let result = runtime.block_on(async {
         let contact = contact.complete(request).await?;
         let connecting = Client::connect(ClientOptions {
             addresses: contact.addresses,
@@ -25,13 +25,26 @@ pub fn recover(request: &MountRequest, contact: Contact, queue: &Path) -> anyhow
             ..ClientOptions::default()
         });
         let client = connecting.await?;
-        let paths = quorumfs_fs::recover_saved_queue(queue, client.clone()).await;
+        let recovered = quorumfs_fs::recover_saved_queue(queue, client.clone()).await;
         client.close().await;
-        paths
+        recovered
     });
-    let paths =
-        recovered.with_context(|| format!("cannot recover {}, which stays as it is", queue.display()))?;
-    let lines = paths.iter().map(|path| printable(path) + "\n");
-    Ok(lines.collect::<String>()
-        + "The saved queue is removed. Its renames, removals and changes of attributes were not applied.\n")
+    let recovered =
+        result.with_context(|| format!("cannot recover {}, which stays as it is", queue.display()))?;
+    let lines: String = recovered
+        .files
+        .iter()
+        .map(|path| printable(path) + "\n")
+        .collect();
+    let fate = if recovered.is_kept {
+        format!(
+            "The saved queue is damaged, and stays until you run `rm -r {}`.",
+            quoted(queue)
+        )
+    } else {
+        "The saved queue is removed.".to_owned()
+    };
+    Ok(format!(
+        "{lines}{fate} Its renames, removals and changes of attributes were not applied.\n"
+    ))
 }

@@ -6,13 +6,14 @@ use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::PathBuf;
 
 use nix::sys::signal::Signal;
-use quorumfs_tests::environment::{HANG, wait_for, workspace_directory};
+use quorumfs_tests::environment::{HANG, earlier_binary, wait_for, workspace_directory};
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::mount_tokens::MountToken;
 use quorumfs_tests::posix::{sync_directory, write_closed, write_synced};
 use quorumfs_tests::{Cluster, Mount, Sandbox, shell};
 use serde_json::json;
 
+use crate::compatibility::upgrades::PREVIOUS;
 use crate::databases::fences::{fence, listed};
 
 fn one_node(sandbox: &Sandbox) -> Cluster<'_> {
@@ -209,11 +210,128 @@ fn saved_queue_of_first_format_opens() {
     let mount = cluster.mount();
     let script = format!(
         "mkdir -p ../old; cp {}/tests/cluster/deferred/queue.1 ../old/queue; quorumfs-mount {} . -o recover=../old >/dev/null
-        cd quorumfs-recovered/*/*; find . -mindepth 1 -printf '%p %y %m %l\\n' | sort; cat new/text log",
+        cd quorumfs-recovered/*/*; find . -mindepth 1 -printf '%p %y %m %l\\n' | sort; cat new/text log.partial",
         workspace_directory().display(),
         cluster.members()
     );
-    let expected =
-        "./log f 644 \n./new d 750 \n./new/link l 777 text\n./new/text f 640 \nrenamed\n\0\0\0ended\n";
+    let expected = "./log.partial f 644 \n./new d 750 \n./new/link l 777 text\n./new/text f 640 \nrenamed\n\0\0\0ended\n";
     assert_eq!(shell(&cluster.script_in(mount.directory(), &script)), expected);
+}
+
+/// The mount of 0.6.0 wrote this one. In a directory `d` with the committed files `log` and `gone`, it
+/// appended to the first, removed the second, and made `new/text` by a rename, `new/link` and `new/numbers`.
+#[test]
+fn saved_queue_of_0_6_0_opens() {
+    let sandbox = Sandbox::light("saved-released");
+    let cluster = one_node(&sandbox);
+    let mount = cluster.mount();
+    let queue = sandbox.make_directory("old").join("queue");
+    fs::write(queue, include_bytes!("queue.0.6.0")).expect("write");
+    let script = format!(
+        "quorumfs-mount {} . -o recover=../old | grep -o 'log.partial (bytes [0-9-]* are missing'; test ! -e ../old
+        cd quorumfs-recovered/*/*; find . -mindepth 1 -printf '%p %y %m %l\\n' | sort
+        seq 2000 | cmp - new/numbers; cat new/text log.partial",
+        cluster.members()
+    );
+    let expected = "log.partial (bytes 0-3 are missing\n./log.partial f 644 \n./new d 750 \n./new/link l 777 text\n\
+        ./new/numbers f 644 \n./new/text f 640 \nrenamed\n\0\0\0\0two\n";
+    assert_eq!(shell(&cluster.script_in(mount.directory(), &script)), expected);
+}
+
+#[test]
+fn saved_queue_of_previous_release_is_committed() {
+    let sandbox = Sandbox::light("saved-previous");
+    let cluster = one_node(&sandbox);
+    let previous = cluster.mount_with(MountOptions {
+        program: Some(earlier_binary(PREVIOUS, "quorumfs-mount")),
+        ..MountOptions::by_default()
+    });
+    let directory = stop_during_outage(&sandbox, &cluster, previous);
+    let next = cluster.mount_with(MountOptions::at(&directory));
+    assert_eq!(fs::read(next.path("d/notes")).expect("read"), b"new");
+    assert!(queues(&sandbox).is_empty());
+}
+
+#[test]
+fn damaged_queue_says_so_and_yields_what_is_intact() {
+    let sandbox = Sandbox::light("saved-damaged");
+    let cluster = one_node(&sandbox);
+    let mut mount = cluster.mount_by_default();
+    let mut files = ["hit", "spared"].map(|name| File::create(mount.path(name)).expect("create"));
+    for file in &mut files {
+        // A first write may need the cluster.
+        file.write_all(b"-")
+            .and_then(|()| file.sync_all())
+            .expect("write");
+    }
+    cluster.signal(1, Signal::SIGSTOP);
+    let content = [[b'a'; 4096], [b'b'; 4096], [b'c'; 4096]].concat();
+    files[0].write_all(&content).expect("write");
+    files[1].write_all(b"whole").expect("write");
+    cluster.kill(1);
+    stop_busy(&mut mount);
+    drop(files);
+    cluster.start_node(1);
+    cluster.wait_ready();
+    let queue = queues(&sandbox).remove(0);
+    let mut bytes = fs::read(queue.join("queue")).expect("read");
+    let at = bytes.windows(64).position(|part| part == [b'b'; 64]);
+    bytes[at.expect("the data is there") + 100] ^= 1;
+    fs::write(queue.join("queue"), bytes).expect("write");
+
+    let status = cluster.script_in(sandbox.folder(), "quorumfs status 2>&1 || true");
+    let shown = shell(&status);
+    assert!(
+        shown.contains("is damaged") && !shown.contains("commits them"),
+        "{shown}"
+    );
+    let next = cluster.mount_with(MountOptions::at(mount.directory()));
+    assert!(next.log().contains("is damaged"), "{}", next.log());
+    let script = format!(
+        "quorumfs-mount {} . -o recover={} | grep -o 'hit.partial (bytes [0-9-]*'
+        cat hit spared quorumfs-recovered/*/spared; tr -s 'abc\\0' <$(echo quorumfs-recovered/*/hit.partial)",
+        cluster.members(),
+        queue.display()
+    );
+    let expected = "hit.partial (bytes 4097-8192\n---whole-a\0c";
+    assert_eq!(shell(&cluster.script_in(next.directory(), &script)), expected);
+    assert!(shell(&status).contains("recovered already"));
+}
+
+#[test]
+fn copy_of_confined_mount_is_completed_from_snapshot() {
+    let sandbox = Sandbox::light("saved-snapshot");
+    let cluster = one_node(&sandbox);
+    cluster.http(1).post("/upload/team/plan", "plan").expect(&[201]);
+    let fields = json!({"name": "laptop", "directory": "team", "scope": "write"});
+    let token = MountToken::create(&sandbox, &cluster, fields);
+    let mut mount = token.mount(&sandbox, "");
+    write_synced(&mount.path("notes"), b"one").expect("write");
+    let mut file = File::options()
+        .write(true)
+        .open(mount.path("notes"))
+        .expect("open");
+    // A first write may need the cluster.
+    file.write_all(b"one ")
+        .and_then(|()| file.sync_all())
+        .expect("write");
+    cluster.signal(1, Signal::SIGSTOP);
+    file.write_all(b"two").expect("write");
+    cluster.kill(1);
+    stop_busy(&mut mount);
+    drop(file);
+    cluster.start_node(1);
+    cluster.wait_ready();
+    let other = cluster.mount();
+    shell(&cluster.script_in(
+        other.directory(),
+        "mkdir .snapshots/before; sed -i s/one/ONE/ team/notes",
+    ));
+    let options = MountOptions {
+        directory: Some(mount.directory().to_owned()),
+        ..MountOptions::options(&format!("token-file={}", token.file.display()))
+    };
+    let next = Mount::start(&sandbox, "token", options);
+    let script = "cat notes quorumfs-recovered/*/notes";
+    assert_eq!(shell(&cluster.script_in(next.directory(), script)), "ONE one two");
 }

@@ -85,6 +85,7 @@ pub fn check(
 pub fn check_recovered(path: &str) {
     let Some(history) = history::get() else { return };
     let path = path.split(".~").next().unwrap_or(path);
+    let path = path.strip_suffix(".partial").unwrap_or(path);
     let number = path.rsplit_once("/file-").and_then(|(_, rest)| rest.parse().ok());
     let named = history.records.iter().filter(|record| record.path == path);
     let mut inodes = BTreeSet::from_iter(named.filter_map(|record| record.inode));

@@ -7,6 +7,7 @@
 //! Invariant: nothing is applied in place before the cluster has let the replay resume the saved sessions,
 //! which it does for one copy of a queue only.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
@@ -23,13 +24,16 @@ use tokio::sync::Notify;
 
 use super::Filesystem;
 use crate::write_back::RETRY_PAUSE;
-use crate::write_back::saved::{Contents, Directory, Saving};
+use crate::write_back::queue_file::Reading;
+use crate::write_back::saved::{Directory, Saving};
 use crate::{Durability, FsOptions, Synchronous};
 
 /// How long a new mount waits for an unmounted process that is still committing the same queue.
 const PREDECESSOR_WAIT: Duration = Duration::from_secs(15);
 
 const FENCED: &str = "an administrator has fenced their mount";
+const SALVAGED: &str = "their file on the local disk is damaged. What is intact has been recovered already, \
+    so you may remove this directory";
 
 impl Filesystem<Client> {
     /// Commits the saved queues of the earlier mounts in this one's place, oldest first, with clients that
@@ -76,14 +80,14 @@ fn note_foreign(path: &Path) {
 }
 
 /// Locks and reads a saved queue. Returns `None` if there is none any more.
-async fn open(path: &Path) -> anyhow::Result<Option<(Directory, Contents)>> {
+async fn open(path: &Path) -> anyhow::Result<Option<(Directory, Reading)>> {
     let path = path.to_owned();
     let opening = blocking(move || {
         let directory = match Directory::lock(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             locked => locked?,
         };
-        Ok(directory.read()?.map(|contents| (directory, contents)))
+        Ok(directory.read()?.map(|reading| (directory, reading)))
     });
     opening.await?
 }
@@ -101,7 +105,7 @@ async fn replay(
     must_wait: &Notify,
 ) -> anyhow::Result<()> {
     let began = Instant::now();
-    let (directory, mut contents) = loop {
+    let (directory, reading) = loop {
         match open(path).await {
             Ok(Some(opened)) => break opened,
             Ok(None) => {
@@ -117,6 +121,9 @@ async fn replay(
         tokio::time::sleep(RETRY_PAUSE).await;
     };
     let refuse = async |directory: Directory, reason| Ok(blocking(move || directory.refuse(reason)).await?);
+    let Reading::Intact(mut contents) = reading else {
+        return refuse(directory, "their file on the local disk is damaged").await;
+    };
     if (contents.cluster, contents.root) != (saving.cluster, root) {
         // Without a token, another filesystem may just be using the mount point for a while.
         return match saving.credential.is_empty() {
@@ -219,22 +226,44 @@ fn renewed(saved: &str) -> String {
     })
 }
 
+/// The result of [`recover_saved_queue`].
+#[derive(Debug)]
+pub struct RecoveredQueue {
+    /// The path of each stored file, followed by what it lacks.
+    pub files: Vec<String>,
+    /// Whether the queue stays on the disk, because some of its data is damaged.
+    pub is_kept: bool,
+}
+
 /// Stores the data of the saved queue in `path` among the recovered files that `client` can reach, and then
-/// removes the queue. Returns the paths of the files.
-pub async fn recover_saved_queue(path: &Path, client: Client) -> anyhow::Result<Vec<String>> {
-    let (directory, contents) = match open(path).await {
+/// removes the queue, unless some of its data is damaged.
+pub async fn recover_saved_queue(path: &Path, client: Client) -> anyhow::Result<RecoveredQueue> {
+    let (directory, reading) = match open(path).await {
         Ok(opened) => opened.context("it is no saved queue; `quorumfs status` lists them")?,
         Err(error) if is_in_use(&error) => {
             bail!("a mount process is still trying to commit it; wait, or stop that process")
         }
         Err(error) => return Err(error),
     };
+    let (contents, damage) = match reading {
+        Reading::Intact(contents) => (contents, BTreeMap::new()),
+        Reading::Damaged(contents, damage) => (contents, damage),
+        Reading::Destroyed => {
+            bail!("it is too damaged to tell which files it has; copy out what you can read, and remove it")
+        }
+    };
+    let is_kept = !damage.is_empty();
     let is_same_cluster = contents.cluster == client.cluster();
     let filesystem = Filesystem::new(client, FsOptions::default(), &Arc::default());
-    let paths = filesystem
+    let files = filesystem
         .write_back()
-        .store_all(&contents, is_same_cluster)
+        .store_all(&contents, damage, is_same_cluster)
         .await?;
-    blocking(move || directory.remove()).await??;
-    Ok(paths)
+    if is_kept {
+        // Most bytes of a damaged block are usually right, and this is their only copy.
+        blocking(move || directory.refuse(SALVAGED)).await?;
+    } else {
+        blocking(move || directory.remove()).await??;
+    }
+    Ok(RecoveredQueue { files, is_kept })
 }

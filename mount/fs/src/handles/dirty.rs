@@ -315,7 +315,7 @@ impl<C: Cluster> DirtyData<C> {
     /// the commit lock.
     pub(crate) fn seal_for_recovery(&self, open_inode: &OpenInode<C>) -> u64 {
         let state = &mut *open_inode.state.lock();
-        let end = state.committed_size();
+        let end = state.size_written_over();
         self.change(open_inode, state, |pending| {
             pending.begin_saving(end);
             pending.seal();

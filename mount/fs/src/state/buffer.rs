@@ -58,7 +58,8 @@ pub struct PackRange {
 }
 
 impl PackRange {
-    fn file_end(&self) -> u64 {
+    /// The offset in the file after its last byte.
+    pub fn file_end(&self) -> u64 {
         self.file_offset + u64::from(self.length)
     }
 }
@@ -78,6 +79,17 @@ impl Pack {
     /// Whether it empties the file.
     pub fn is_truncation(&self) -> bool {
         self.ranges.is_empty()
+    }
+
+    /// Whether it has a sequence, and its ranges lie within its payload and within a file.
+    pub fn is_consistent(&self) -> bool {
+        self.sequence > 0
+            && self.ranges.iter().all(|range| {
+                let end = u64::from(range.pack_offset) + u64::from(range.length);
+                range.length > 0
+                    && end <= self.payload.len() as u64
+                    && i64::try_from(range.file_offset).is_ok()
+            })
     }
 
     /// Whether its bytes are sent inside the command.

@@ -287,7 +287,7 @@ async fn large_file_is_saved_as_ranges() {
     cluster.evict(1).await;
     save(&other, "table", b"new").await;
     assert_eq!(one.fsync(table).await, FENCED);
-    assert_eq!(saved_text(&other, "table").await, "\0\0late");
+    assert_eq!(saved_text(&other, "table.partial").await, "\0\0late");
 }
 
 #[tokio::test]

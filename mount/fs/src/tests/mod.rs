@@ -14,6 +14,7 @@ mod kernel;
 mod leased;
 mod locks;
 mod order;
+mod partial_copies;
 mod random;
 mod ranges;
 mod rejections;

@@ -162,7 +162,7 @@ async fn overtaken_write_is_not_read() {
     assert_eq!(read, Err(FsError::Io));
     cluster.is_full.store(false, SeqCst);
     assert_eq!(super::support::read(&one, reader, 0, 5).await.len(), 0);
-    assert_eq!(saved(&other, "file").await.size, 5);
+    assert_eq!(saved(&other, "file.partial").await.size, 5);
 }
 
 #[tokio::test]

@@ -7,6 +7,8 @@
 //! reach the original. Where those permissions are unknown, only root can. With a mount token, the recovery
 //! directory is in the token's directory, and a fixed owner replaces all others.
 //!
+//! A copy is named `NAME.partial` until it is known to have all its data ([`super::completion`]).
+//!
 //! All commands here bypass the write-back queue, because this module is called while that queue is being
 //! committed. Each step can be repeated after a failure. They may exceed quotas, because the removal that
 //! would make room waits behind that queue.
@@ -18,8 +20,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
 use quorumfs_proto::command::{
-    AttributeChanges, Condition, FileRange, IfExists, NewInode, NewKind, Privileges, SetTime, Target,
-    XattrMode,
+    AttributeChanges, Condition, FileRange, Held, IfExists, NewInode, NewKind, Privileges, RenameMode,
+    SetTime, Target, XattrMode,
 };
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, NAME_BYTES_MAX};
@@ -29,8 +31,10 @@ use quorumfs_proto::{
     Query, Timestamp, XattrName,
 };
 
+use super::completion::{Source, Written, damaged, describe};
+use super::queue_file::Damage;
 use crate::mount::Mount;
-use crate::state::buffer::{Pack, after_truncation};
+use crate::state::buffer::Pack;
 use crate::state::queue::Change;
 use crate::write::send::{ChunkRetries, entry_of};
 use crate::write::validation::unless_rejected;
@@ -42,12 +46,22 @@ const FILE_NAMES_MAX: usize = 32 << 10;
 /// concurrently.
 const ATTEMPTS_MAX: usize = 3;
 
+const PARTIAL: &str = ".partial";
+/// Room for the suffix of a duplicate name, which must not displace [`PARTIAL`].
+const DUPLICATE_SUFFIX_BYTES: usize = 8;
+
 const PRIVATE_DIRECTORY: NewInode = NewInode {
     kind: NewKind::Directory,
     mode: 0o700,
     uid: 0,
     gid: 0,
 };
+
+/// Why a copy lacks some bytes.
+const GONE: &str = "are missing, because the file was removed or shortened, and no snapshot has them";
+const OUTDATED: &str = "are missing or outdated, because only an earlier version is left";
+const OVER_QUOTA: &str = "are missing, because they would fill a quota";
+const DAMAGED: &str = "are missing or unreliable, because the saved queue is damaged";
 
 /// The mode of the recovery directory, in which owners look for their incidents.
 const LISTED_MODE: u16 = 0o755;
@@ -65,10 +79,21 @@ pub(super) struct Recovery {
     mirrors: HashMap<(u32, InodeNumber), Stored>,
     /// The inodes of a saved queue whose creation will never be committed.
     pub(super) unborn: HashMap<InodeNumber, Unborn>,
-    /// The file that is being copied, and its copy.
-    copy: Option<(InodeNumber, Stored)>,
+    /// The damage that a saved queue has in the data of the file that is being copied.
+    pub(super) damage: Vec<Damage>,
+    /// The copy that is being filled.
+    copy: Option<Draft>,
     /// The last complete copy of each file, with its [`mode_mask`].
     copies: HashMap<InodeNumber, (InodeNumber, u16)>,
+}
+
+/// A copy that still has the suffix [`PARTIAL`].
+#[derive(Clone, Debug)]
+struct Draft {
+    original: InodeNumber,
+    inode: InodeNumber,
+    directory: Stored,
+    name: Name,
 }
 
 /// Where and how an inode was to be created.
@@ -186,8 +211,9 @@ impl<C: Cluster> RecoveryDirectory<C> {
     }
 
     /// Saves a copy of `inode` as applications on this mount see it: its committed data, overlaid with the
-    /// sealed packs of `file`. Returns the path, or `None` if it is not a regular file or the cluster rejects
-    /// the copy. The caller holds the commit lock, and must retry later after an error.
+    /// sealed packs of `file`. Returns the path and what the copy lacks, or `None` if it is not a regular
+    /// file or the cluster rejects the copy. The caller holds the commit lock, and must retry later after an
+    /// error.
     ///
     /// `places` are the names that this mount knows for the file. The copy gets the first.
     pub(super) async fn store_copy(
@@ -197,88 +223,123 @@ impl<C: Cluster> RecoveryDirectory<C> {
         places: &[ParentAndName],
         recovery: &mut Recovery,
     ) -> Result<Option<String>, FsError> {
-        let (packs, seen) = file.map_or((Vec::new(), None), |file| {
-            let state = file.state.lock();
-            let mut packs = state.pending().buffer().packs_through(u64::MAX);
-            let mut seen = state.queued_attributes();
-            // The writer that has emptied the file again can no longer fill it, so the content before that is
-            // saved.
-            if let Some(last) = packs
-                .iter()
-                .rposition(|pack| !pack.is_truncation())
-                .filter(|last| last + 1 < packs.len())
-                && let Some(seen) = &mut seen
-            {
-                packs.truncate(last + 1);
-                seen.size = match &state.committed {
-                    Some(committed) if after_truncation(&packs).is_none() => committed.size,
-                    _ => 0,
-                };
-            }
-            (packs, seen)
-        });
-        let rewritten = after_truncation(&packs);
+        let pending = file.and_then(|file| Written::pending(&file.state.lock()));
         let (parent, name) = match places.first() {
             Some(place) => place.clone(),
             None => (self.top(), name_by_number("file", inode)?),
         };
-        for _ in 0..ATTEMPTS_MAX {
-            let original = unless_rejected(self.mount.cluster.ask(Query::attributes(inode)).await)?;
-            let Some(seen) = seen
-                .as_ref()
-                .or(original.as_ref())
-                .filter(|seen| seen.kind == FileKind::File)
-            else {
+        let cluster = &*self.mount.cluster;
+        for attempt in 1..=ATTEMPTS_MAX {
+            let original = unless_rejected(cluster.ask(Query::attributes(inode)).await)?;
+            let written = pending
+                .clone()
+                .or_else(|| original.clone().map(Written::committed));
+            let Some(written) = written.filter(|written| written.seen.kind == FileKind::File) else {
                 return Ok(None);
             };
+            let seen = &written.seen;
+            // The last attempt must not fail because of a snapshot, and those of another cluster are no use.
+            let top = (attempt < ATTEMPTS_MAX && seen.inode == inode).then(|| self.top());
+            let source = written.source(cluster, original, top).await?;
             let copying = async {
-                let shared_bytes = match &original {
-                    Some(original) if rewritten.is_none() => original.size.min(seen.size),
-                    _ => 0,
-                };
-                // The copy is completed with the current data, which may have been written for another owner,
-                // or in a place that this one cannot reach.
-                let is_owners = match &original {
-                    Some(now) if shared_bytes > 0 => now.uid == seen.uid && self.is_at(inode, places).await?,
-                    _ => !places.is_empty(),
+                // The source may have been written for another owner, or in a place that this one cannot
+                // reach.
+                let is_owners = match &source {
+                    Some(Source { file, .. }) => {
+                        file.uid == seen.uid && self.is_at(file.inode, places).await?
+                    }
+                    None => !places.is_empty(),
                 };
                 let reader = if is_owners { seen.uid } else { 0 };
-                let (copy, mut path) = self.create_copy(seen, (parent, &name), reader, recovery).await?;
-                if shared_bytes == 0 || self.fits_quotas(copy, seen.allocated_bytes).await? {
-                    self.share_content(inode, copy, shared_bytes).await?;
+                let draft = self.create_copy(seen, (parent, &name), reader, recovery).await?;
+                let missing = self.fill(draft.inode, &written, source.as_ref()).await?;
+                let doubtful = describe(damaged(&recovery.damage, &written.packs), DAMAGED);
+                let flaws: Vec<String> = missing.into_iter().chain(doubtful).collect();
+                if flaws.is_empty() {
+                    self.publish(&draft, &name).await
                 } else {
-                    // An earlier attempt may have shared some of the data.
-                    self.change(
-                        copy,
-                        AttributeChanges {
-                            size: Some(0),
-                            ..AttributeChanges::default()
-                        },
-                    )
-                    .await?;
-                    path.push_str(" (only the written ranges, because of a quota)");
+                    let path = path_in(&draft.directory, &draft.name);
+                    Ok(format!("{path} ({})", flaws.join("; ")))
                 }
-                for pack in rewritten.unwrap_or(&packs) {
-                    self.write_copy(copy, pack).await?;
-                }
-                let changes = AttributeChanges {
-                    mtime: Some(SetTime::At(seen.mtime)),
-                    ..AttributeChanges::default()
-                };
-                self.change(copy, changes).await?;
-                Ok(path)
             };
             if let Some(path) = after_attempt(copying.await, recovery)? {
-                recovery.copies.extend(
+                if let Some(copy) = recovery.copy.take() {
                     recovery
-                        .copy
-                        .take()
-                        .map(|(original, (copy, _))| (original, (copy, mode_mask(seen)))),
-                );
+                        .copies
+                        .insert(copy.original, (copy.inode, mode_mask(seen)));
+                }
                 return Ok(Some(path));
             }
         }
         Ok(None)
+    }
+
+    /// Gives `copy` its data and its time. Returns a description of the ranges that it lacks, if any.
+    async fn fill(
+        &self,
+        copy: InodeNumber,
+        written: &Written,
+        source: Option<&Source>,
+    ) -> Result<Option<String>, FsError> {
+        let Written { seen, base, .. } = written;
+        let allocated_bytes = seen.allocated_bytes.max(base.allocated_bytes);
+        let (reliable_bytes, cause) = match source {
+            Some(Source { file, bytes }) if self.fits_quotas(copy, allocated_bytes).await? => {
+                let shared_bytes = self.share_content(file.inode, copy, *bytes).await?;
+                if file.content_version < base.content_version {
+                    (0, OUTDATED)
+                } else {
+                    (shared_bytes, GONE)
+                }
+            }
+            _ => {
+                if source.is_some() {
+                    // An earlier attempt may have shared some of the data.
+                    self.resize(copy, 0).await?;
+                }
+                if written.is_over_holes() && base.size > 0 {
+                    self.resize(copy, base.size).await?;
+                }
+                (0, if source.is_some() { OVER_QUOTA } else { GONE })
+            }
+        };
+        for pack in &written.packs {
+            self.write_copy(copy, pack).await?;
+        }
+        let changes = AttributeChanges {
+            mtime: Some(SetTime::At(seen.mtime)),
+            ..AttributeChanges::default()
+        };
+        self.change(copy, changes).await?;
+        Ok(describe(written.missing(reliable_bytes), cause))
+    }
+
+    /// Renames a complete copy to `name`, or to `name.~N~` if that is taken, and returns its path.
+    async fn publish(&self, draft: &Draft, name: &Name) -> Result<String, FsError> {
+        let parent = draft.directory.0;
+        let mut taken = 0;
+        loop {
+            let free = numbered(name, taken)?;
+            let rename = Operation::Rename {
+                from_parent: Target::Inode(parent),
+                from_name: draft.name.clone(),
+                to_parent: Target::Inode(parent),
+                to_name: free.clone(),
+                mode: RenameMode::NoReplace,
+                held: Held::Open,
+            };
+            match self.send_alone(rename).await {
+                Ok(_) => {}
+                Err(FsError::Exists) => {
+                    taken += 1;
+                    continue;
+                }
+                // The reply to an earlier attempt was lost.
+                Err(FsError::NotFound) if self.is_at(draft.inode, &[(parent, free.clone())]).await? => {}
+                Err(error) => return Err(error),
+            }
+            return Ok(path_in(&draft.directory, &free));
+        }
     }
 
     async fn write_copy(&self, copy: InodeNumber, pack: &Pack) -> Result<(), FsError> {
@@ -345,10 +406,24 @@ impl<C: Cluster> RecoveryDirectory<C> {
             .map(drop)
     }
 
-    /// Whether one of `places` still names `inode`.
+    async fn resize(&self, copy: InodeNumber, size: u64) -> Result<(), FsError> {
+        let changes = AttributeChanges {
+            size: Some(size),
+            ..AttributeChanges::default()
+        };
+        self.change(copy, changes).await
+    }
+
+    /// Whether one of `places` names `inode`, now or in the snapshot that it belongs to.
     async fn is_at(&self, inode: InodeNumber, places: &[ParentAndName]) -> Result<bool, FsError> {
         for (parent, name) in places {
-            let found = unless_rejected(self.mount.cluster.ask(Query::lookup(*parent, name.clone())).await)?;
+            let directory = inode.snapshot().map_or(*parent, |id| parent.in_snapshot(id));
+            let found = unless_rejected(
+                self.mount
+                    .cluster
+                    .ask(Query::lookup(directory, name.clone()))
+                    .await,
+            )?;
             if found.is_some_and(|found| found.inode == inode) {
                 return Ok(true);
             }
@@ -364,9 +439,9 @@ impl<C: Cluster> RecoveryDirectory<C> {
         (parent, name): (InodeNumber, &Name),
         reader: u32,
         recovery: &mut Recovery,
-    ) -> Result<Stored, FsError> {
-        if let Some((original, copy)) = &recovery.copy
-            && *original == seen.inode
+    ) -> Result<Draft, FsError> {
+        if let Some(copy) = &recovery.copy
+            && copy.original == seen.inode
         {
             return Ok(copy.clone());
         }
@@ -376,15 +451,22 @@ impl<C: Cluster> RecoveryDirectory<C> {
             uid: seen.uid,
             gid: seen.gid,
         };
-        let mirror = self.mirror(parent, reader, recovery).await?;
-        let copy = self
-            .create_beside(&mirror, name, &self.permitted(new), None, &[])
+        let directory = self.mirror(parent, reader, recovery).await?;
+        let partial = with_suffix(name, PARTIAL, NAME_BYTES_MAX - DUPLICATE_SUFFIX_BYTES)?;
+        let (inode, name) = self
+            .create_numbered(directory.0, &partial, &self.permitted(new), None, &[])
             .await?;
-        recovery.copy = Some((seen.inode, copy.clone()));
-        Ok(copy)
+        let draft = Draft {
+            original: seen.inode,
+            inode,
+            directory,
+            name,
+        };
+        Ok(recovery.copy.insert(draft).clone())
     }
 
-    async fn share_content(&self, from: InodeNumber, to: InodeNumber, bytes: u64) -> Result<(), FsError> {
+    /// Returns how many of the first `bytes` it has shared.
+    async fn share_content(&self, from: InodeNumber, to: InodeNumber, bytes: u64) -> Result<u64, FsError> {
         let mut offset = 0;
         while offset < bytes {
             let share = Operation::CopyRange {
@@ -403,7 +485,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 _ => break,
             }
         }
-        Ok(())
+        Ok(offset)
     }
 
     /// Returns the counterpart of `directory` for the files of `owner`, creating missing directories on its
@@ -414,7 +496,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
         owner: u32,
         recovery: &mut Recovery,
     ) -> Result<Stored, FsError> {
-        let mut missing = Vec::new();
+        let mut missing: Vec<(InodeNumber, Name, NewInode, Option<Bytes>)> = Vec::new();
         let mut at = directory;
         let mut mirror = loop {
             if let Some(mirror) = recovery.mirrors.get(&(owner, at)) {
@@ -425,7 +507,9 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 recovery.mirrors.insert((owner, at), incident.clone());
                 break incident;
             }
-            let (Unborn { place, new }, acl) = match recovery.unborn.get(&at) {
+            // In a damaged saved queue, a directory may be its own ancestor.
+            let is_repeated = missing.iter().any(|(directory, ..)| *directory == at);
+            let (Unborn { place, new }, acl) = match recovery.unborn.get(&at).filter(|_| !is_repeated) {
                 Some(unborn) => (unborn.clone(), None),
                 None => self.original_of(at).await?,
             };
@@ -525,21 +609,34 @@ impl<C: Cluster> RecoveryDirectory<C> {
         }
     }
 
-    /// Creates `inode` in `parent` as `name`, or as `name.~N~` if that is taken. A deferred creation has
-    /// a `marker`, which supplies the inode number. The operations `then` follow in the same command.
+    /// Like [`Self::create_numbered`], but returns the path.
     async fn create_beside(
         &self,
-        (parent, path): &Stored,
+        parent: &Stored,
         name: &Name,
         inode: &NewInode,
         marker: Option<&Operation>,
         then: &[Operation],
     ) -> Result<Stored, FsError> {
-        let mut free = name.clone();
+        let (created, free) = self.create_numbered(parent.0, name, inode, marker, then).await?;
+        Ok((created, path_in(parent, &free)))
+    }
+
+    /// Creates `inode` in `parent` as `name`, or as `name.~N~` if that is taken. A deferred creation has
+    /// a `marker`, which supplies the inode number. The operations `then` follow in the same command.
+    async fn create_numbered(
+        &self,
+        parent: InodeNumber,
+        name: &Name,
+        inode: &NewInode,
+        marker: Option<&Operation>,
+        then: &[Operation],
+    ) -> Result<(InodeNumber, Name), FsError> {
         let mut taken = 0;
         loop {
+            let free = numbered(name, taken)?;
             let create = Operation::Create {
-                parent: Target::Inode(*parent),
+                parent: Target::Inode(parent),
                 name: free.clone(),
                 inode: inode.clone(),
                 existing: IfExists::Refuse,
@@ -551,14 +648,10 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 outcome => {
                     // `send_command` assumes that a deferred creation is already cached, but this one has a
                     // different parent.
-                    self.mount.leases.lock().view.forget(*parent);
-                    let path = format!("{path}/{}", String::from_utf8_lossy(free.as_bytes()));
-                    return Ok((entry_of(&outcome?)?.inode, path));
+                    self.mount.leases.lock().view.forget(parent);
+                    return Ok((entry_of(&outcome?)?.inode, free));
                 }
             }
-            let suffix = format!(".~{taken}~");
-            let stem = &name.as_bytes()[..name.as_bytes().len().min(NAME_BYTES_MAX - suffix.len())];
-            free = Name::new([stem, suffix.as_bytes()].concat())?;
         }
     }
 
@@ -613,6 +706,27 @@ fn set_xattr(inode: Target, name: XattrName, value: Bytes) -> Operation {
     }
 }
 
+fn path_in(directory: &Stored, name: &Name) -> String {
+    format!("{}/{}", directory.1, String::from_utf8_lossy(name.as_bytes()))
+}
+
+/// Returns the name to try after `taken` others.
+fn numbered(name: &Name, taken: u32) -> Result<Name, FsError> {
+    if taken == 0 {
+        Ok(name.clone())
+    } else {
+        with_suffix(name, &format!(".~{taken}~"), NAME_BYTES_MAX)
+    }
+}
+
+/// Appends `suffix` to as much of `name` as fits into `bytes_max`.
+fn with_suffix(name: &Name, suffix: &str, bytes_max: usize) -> Result<Name, FsError> {
+    let whole = name.as_bytes();
+    let room = whole.len().min(bytes_max - suffix.len());
+    let end = str::from_utf8(whole).map_or(room, |text| text.floor_char_boundary(room));
+    Name::new([&whole[..end], suffix.as_bytes()].concat())
+}
+
 fn name_by_number(kind: &str, inode: InodeNumber) -> Result<Name, FsError> {
     Name::new(format!("{kind}-{inode}"))
 }
@@ -630,6 +744,7 @@ fn after_attempt<T>(result: Result<T, FsError>, recovery: &mut Recovery) -> Resu
             tracing::error!(%error, "cannot store a file in the recovery directory");
             *recovery = Recovery {
                 unborn: std::mem::take(&mut recovery.unborn),
+                damage: std::mem::take(&mut recovery.damage),
                 ..Recovery::default()
             };
             Ok(None)

@@ -9,8 +9,10 @@ use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::{Command, FsError, InodeNumber, Operation, Outcome, Query};
 
 use super::WriteBack;
+use super::queue_file::Damage;
 use super::recovery::{Recovery, Unborn};
 use super::saved::Contents;
+use crate::handles::InodeState;
 use crate::state::flights::Settles;
 use crate::state::queue::Entry;
 use crate::write::validation::unless_rejected;
@@ -143,6 +145,7 @@ impl<C: Cluster> WriteBack<C> {
     pub(crate) async fn store_all(
         &self,
         contents: &Contents,
+        mut damage: BTreeMap<InodeNumber, Vec<Damage>>,
         is_same_cluster: bool,
     ) -> anyhow::Result<Vec<String>> {
         let mut recovery = Recovery::default();
@@ -188,6 +191,7 @@ impl<C: Cluster> WriteBack<C> {
                 continue;
             }
             empty.remove(&inode);
+            recovery.damage = placed(damage.remove(&inode).unwrap_or_default(), &file.state.lock());
             self.mount.dirty.seal_for_recovery(&file);
             // In another cluster, the number may be that of somebody else's file.
             let found = unless_rejected(self.mount.cluster.ask(Query::attributes(inode)).await)?;
@@ -207,4 +211,14 @@ impl<C: Cluster> WriteBack<C> {
         let paths = Option::from_iter(paths);
         paths.context("the cluster has refused a file; use a mount that may write")
     }
+}
+
+/// Moves the `damage` of the held append to where it is about to be sealed, or drops it if that is committed.
+fn placed<Put>(mut damage: Vec<Damage>, state: &InodeState<Put>) -> Vec<Damage> {
+    let end = state.size_written_over();
+    damage.retain(|damage| damage.pack.is_some() || state.pending().held_append().is_some());
+    for Damage { range, .. } in damage.iter_mut().filter(|damage| damage.pack.is_none()) {
+        *range = end + range.start..end + range.end;
+    }
+    damage
 }

@@ -3,33 +3,35 @@
 //! [`Contents`] are written at each save, and the small [`Progress`] before each later command. Each is
 //! replaced atomically and flushed. The process that commits the changes holds a lock on the directory.
 //!
-//! These types, and those in them, are stored data: a change needs a new [`FORMAT`], and a reader for the
-//! old one. All functions block.
+//! These types, and those in them, are stored data: a change needs a new [`PROGRESS_FORMAT`] or a new format
+//! of the [`queue_file`], and a reader for the old one. All functions block.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::ensure;
 use quorumfs_proto::command::Predecessor;
 use quorumfs_proto::conflict::Seen;
 use quorumfs_proto::{Attributes, ClusterId, InodeNumber, SessionId, codec};
 use quorumfs_runtime::atomic_file::{self, PRIVATE};
 use quorumfs_runtime::directories::{create_private_dirs, if_exists};
 use quorumfs_runtime::saved_queues::{CREDENTIAL, MOUNT_POINT, QUEUE, REFUSAL};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::queue_file::{self, Reading};
 use super::recovery::ParentAndName;
 use super::rejection::IncidentRules;
 use crate::state::flights::Attempt;
 use crate::state::pending::saved::{Remainder, SavedData};
 use crate::state::queue::Entry;
 
-const FORMAT: u8 = 1;
 const PROGRESS: &str = "progress";
+const PROGRESS_FORMAT: u8 = 1;
+/// The unit in which a disk loses data.
+const SECTOR_BYTES: usize = 4096;
 
 /// Where a mount saves its changes, and what tells the next mount that they are its own.
 #[derive(Clone, Debug)]
@@ -150,35 +152,35 @@ impl Directory {
         })
     }
 
-    pub(crate) fn write(&self, contents: &Contents) -> io::Result<()> {
-        self.replace(QUEUE, &codec::encode_checked_as(FORMAT, contents))
+    pub(crate) fn write(&self, contents: Contents) -> io::Result<()> {
+        self.replace(QUEUE, &queue_file::encode(contents))
     }
 
     pub(crate) fn write_progress(&self, progress: &Progress) -> io::Result<()> {
-        self.replace(PROGRESS, &codec::encode_checked_as(FORMAT, progress))
+        self.replace(PROGRESS, &codec::encode_checked_as(PROGRESS_FORMAT, progress))
     }
 
     /// Returns the contents with their latest progress, or `None` for debris.
-    pub(crate) fn read(&self) -> anyhow::Result<Option<Contents>> {
-        let Some(mut contents) = self.read_file::<Contents>(QUEUE)? else {
+    pub(crate) fn read(&self) -> anyhow::Result<Option<Reading>> {
+        let Some(file) = if_exists(read_around_errors(&self.path.join(QUEUE)))? else {
             return Ok(None);
         };
+        let mut reading = queue_file::decode(&file.into())?;
         // Older progress is safe, because the cluster then refuses to resume the sessions.
-        if let Ok(Some(progress)) = self.read_file::<Progress>(PROGRESS)
+        if let Reading::Intact(contents) | Reading::Damaged(contents, _) = &mut reading
+            && let Some(progress) = self.read_progress()
             && progress.save == contents.progress.save
         {
             contents.progress = progress;
         }
-        Ok(Some(contents))
+        Ok(Some(reading))
     }
 
-    fn read_file<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<Option<T>> {
-        let Some(bytes) = if_exists(fs::read(self.path.join(name)))? else {
-            return Ok(None);
-        };
-        let (format, fields) = codec::open_checked::<T>(&bytes)?;
-        ensure!(format == FORMAT, "it has the format {format}; upgrade QuorumFS");
-        Ok(Some(codec::decode_fields(fields)?))
+    fn read_progress(&self) -> Option<Progress> {
+        match codec::open_checked::<Progress>(&fs::read(self.path.join(PROGRESS)).ok()?) {
+            Ok((PROGRESS_FORMAT, fields)) => codec::decode_fields(fields).ok(),
+            _ => None,
+        }
     }
 
     /// Records and logs that the changes will never be applied in place, for this `reason`.
@@ -198,4 +200,19 @@ impl Directory {
         let _ = fs::remove_dir_all(&self.path);
         Ok(())
     }
+}
+
+/// Reads a file, with zeros for the sectors that the disk cannot read.
+fn read_around_errors(path: &Path) -> io::Result<Vec<u8>> {
+    match fs::read(path) {
+        Err(error) if error.raw_os_error() == Some(libc::EIO) => {}
+        read => return read,
+    }
+    let file = File::open(path)?;
+    let mut bytes = vec![0; file.metadata()?.len() as usize];
+    for (number, sector) in bytes.chunks_mut(SECTOR_BYTES).enumerate() {
+        // The checksums find the zeros.
+        let _unreadable = file.read_exact_at(sector, (number * SECTOR_BYTES) as u64);
+    }
+    Ok(bytes)
 }

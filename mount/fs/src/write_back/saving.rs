@@ -122,7 +122,7 @@ impl<C: Cluster> WriteBack<C> {
     }
 
     /// Returns where the accepted changes are now.
-    pub(crate) fn safety(&self) -> Safety {
+    pub fn safety(&self) -> Safety {
         let extent = self.saves.extent.lock();
         let queue = &self.mount.leases.lock().queue;
         // Under the lock of the queue, because data moves there from the files.
@@ -155,7 +155,7 @@ impl<C: Cluster> WriteBack<C> {
             return self.safety();
         };
         let (contents, extent) = self.capture(saving);
-        let mut write = || {
+        let write = || {
             let directory = match directory {
                 Some(directory) => directory,
                 None => {
@@ -163,7 +163,7 @@ impl<C: Cluster> WriteBack<C> {
                     directory.insert(Directory::create(saving, &name)?)
                 }
             };
-            directory.write(&contents)?;
+            directory.write(contents)?;
             io::Result::Ok(directory.path.clone())
         };
         match write() {
@@ -334,8 +334,14 @@ impl<C: Cluster> WriteBack<C> {
         if let Some(remainder) = &mut remainder {
             remainder.is_conflicting |= has_lost_lock;
         }
+        let is_conflicting = state.pending().is_conflicting();
         let state = FileState {
-            committed,
+            // The copy in the recovery directory must know what it lacks.
+            committed: state
+                .written_over()
+                .filter(|_| is_conflicting)
+                .cloned()
+                .unwrap_or(committed),
             base,
             remainder,
             place,

@@ -7,7 +7,8 @@ use anyhow::bail;
 use clap::Args;
 use quorumfs_api::load::SYNC_ATTRIBUTE;
 use quorumfs_local::output::{complain, printable, printable_path, quoted};
-use quorumfs_runtime::saved_queues::SavedQueue;
+use quorumfs_proto::codec;
+use quorumfs_runtime::saved_queues::{QUEUE, SavedQueue};
 use rustix::io::Errno;
 
 #[derive(Debug, Args)]
@@ -41,6 +42,7 @@ pub fn describe(saved: &SavedQueue) -> String {
     let (path, mount_point) = (printable_path(&saved.path), printable_path(&saved.mount_point));
     let fate = match &saved.refusal {
         Some(reason) => format!("They are not applied in place, because {}. To keep their data", printable(reason)),
+        None if is_damaged(saved) => "No mount will commit them, because their file is damaged. To keep what is intact".to_owned(),
         None => "A mount of the same directory there, with the same token, commits them. If none ever will, and you need their data".to_owned(),
     };
     format!(
@@ -49,6 +51,14 @@ pub fn describe(saved: &SavedQueue) -> String {
         quoted(&saved.path),
         quoted(&saved.mount_point)
     )
+}
+
+/// Whether the changes cannot be read, or fail the checksum with which every format ends.
+fn is_damaged(saved: &SavedQueue) -> bool {
+    match std::fs::read(saved.path.join(QUEUE)) {
+        Ok(file) => codec::open_checked::<SavedQueue>(&file).is_err(),
+        Err(error) => Errno::from_io_error(&error) == Some(Errno::IO),
+    }
 }
 
 /// Names the saved queues of this user on standard error, which works without the cluster.
