@@ -848,7 +848,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         value: &[u8],
         flags: XattrFlags,
         _position: u32,
-        _kill_sgid: bool,
+        kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
         let call = (Verb::SetXattr, request, inode, reply);
@@ -880,8 +880,9 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 let mode = convert::xattr_mode(flags.bits())?;
                 fs.require_unfenced(inode, || caller.process())?;
                 fs.set_xattr(inode, name.as_bytes(), value, mode).await?;
-                if AclKind::of(&name) == Some(AclKind::Access) && !caller.is_root() {
-                    fs.changed_by(inode, |gid| caller.is_in(gid)).await?;
+                // The kernel sets the flag for a default ACL too, which leaves the mode alone.
+                if kill_sgid && AclKind::of(&name) == Some(AclKind::Access) {
+                    fs.changed_by(inode, |_| false).await?;
                 }
                 Ok(())
             },

@@ -54,3 +54,20 @@ fn truncation_keeps_set_user_id_only_with_the_capability() {
     assert_eq!(modes, "4755\n755\n");
     mount.unmount();
 }
+
+/// The root of a container has the capability, but not the user ID 0.
+#[test]
+fn acl_keeps_setgid_only_with_the_capability() {
+    let mount = MemoryCluster::new().mount();
+    let user = format!("setpriv --reuid {OWNER} --regid {} --clear-groups", GROUP + 1);
+    let script = format!(
+        "mode_after() {{ mkdir d; chown {OWNER}:{GROUP} d; chmod 2775 d; \"$@\" u:7:rx d; stat -c %a d; rmdir d; }}
+        mode_after {user} --inh-caps +fsetid --ambient-caps +fsetid setfacl -m
+        mode_after {user} setfacl -m
+        mode_after {user} setfacl -d -m
+        mode_after setpriv --bounding-set -fsetid --inh-caps -fsetid setfacl -m"
+    );
+    let modes = quorumfs_tests::shell(&format!("cd {}; {script}", mount.directory().display()));
+    assert_eq!(modes, "2775\n775\n2775\n775\n");
+    mount.unmount();
+}
