@@ -126,6 +126,8 @@ install_tools() {
     chromium:chromium chromedriver:chromium-driver certutil:libnss3-tools sqlite3:sqlite3 redis-cli:redis-tools fio:fio qemu-img:qemu-utils
   install_missing /lib/systemd/systemd:systemd dnsmasq:dnsmasq-base adduser:adduser \
     ntfs-3g:ntfs-3g mkfs.exfat:exfatprogs mount.exfat-fuse:exfat-fuse sshfs:sshfs /usr/lib/openssh/sftp-server:openssh-sftp-server
+  { command -v go && command -v javac; } >/dev/null ||
+    step "installing Go and Java" apt_install --no-install-recommends golang-go default-jdk-headless
   command -v linux.uml >/dev/null || step "installing user-mode-linux" apt_install --no-install-recommends user-mode-linux
   if ! command -v nginx >/dev/null; then
     install_missing nginx:nginx

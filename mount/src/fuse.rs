@@ -40,6 +40,7 @@ mod size_probe;
 mod small_offsets;
 mod snapshot_inodes;
 mod status_calls;
+mod syncfs;
 mod system_call;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -90,6 +91,7 @@ use replies::{
     GENERATION, open_flags, reply_attr, reply_entries, reply_entry, reply_made, reply_names, reply_ok,
     reply_statx, reply_xattr,
 };
+use syncfs::Opening;
 
 pub use adapter::FuseAdapter;
 pub use session::KernelSession;
@@ -102,18 +104,6 @@ const COPY_BYTES_MAX: u64 = 1 << 30;
 
 /// The flag with which the kernel opens a program for execve(2).
 const FMODE_EXEC: i32 = 0x20;
-
-/// How long the commit for a guessed syncfs(2) may take before the changes are saved instead. `df` and
-/// `grep -r` cause the same guess, and must not wait for a long upload.
-const GUESSED_SYNC_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(2);
-
-/// Commits all changes, or saves them on the local disk. Fails if neither is possible.
-async fn make_safe<C: Cluster>(fs: Arc<quorumfs_fs::Filesystem<C>>) -> Result<(), FsError> {
-    match fs.commit_or_save(COMMIT_TIME_MAX).await {
-        Safety::InMemory => Err(FsError::Io),
-        Safety::Committed | Safety::Saved => Ok(()),
-    }
-}
 
 impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
@@ -419,6 +409,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let visit = self.visit(request, inode);
         let inode = self.cluster_inode(inode);
         let maps_direct = self.capabilities.maps_direct_handles;
+        let candidate = self.syncfs_candidate(request, Opening::File, flags);
         self.serve_yielding(
             call,
             Yield::Handle(close),
@@ -432,6 +423,9 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 }
                 if let Some((parent, name)) = place {
                     fs.recovery().note_name(inode?, parent, name);
+                }
+                if let Some(candidate) = candidate {
+                    Box::pin(candidate.serve(&fs)).await?;
                 }
                 fs.open_for(caller, inode?, effective).await
             },
@@ -694,7 +688,12 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
 
     /// Only a kernel with FUSE_HAS_SYNCFS sends this, for sync(2) and syncfs(2) alike.
     fn syncfs(&self, request: &Request, root: INodeNo, reply: ReplyEmpty) {
-        self.serve((Verb::Syncfs, request, root, reply), make_safe, reply_ok);
+        self.serve(
+            (Verb::Syncfs, request, root, reply),
+            // sync(2) ignores an error, so `timeout=` must not end the wait.
+            |fs| async move { spawn_commit(async move { fs.make_safe(COMMIT_TIME_MAX).await }).await },
+            reply_ok,
+        );
     }
 
     fn fsync(
@@ -738,10 +737,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     }
 
     fn opendir(&self, request: &Request, inode: INodeNo, flags: fuser::OpenFlags, reply: ReplyOpen) {
-        // `sync -f`, rpm and others open a directory like this just before syncfs(2), which does not reach
-        // the mount. O_NOFOLLOW shows a program that walks a tree.
-        let precedes_syncfs =
-            flags.0 & (libc::O_DIRECTORY | libc::O_NOFOLLOW) == 0 && !self.capabilities.has_syncfs;
+        let candidate = self.syncfs_candidate(request, Opening::Directory, flags.0);
         let small_offsets = is_32_bit(request.pid()).then(|| Arc::clone(&self.small_offsets));
         let call = (Verb::OpenDirectory, request, inode, reply);
         let root = (inode == INodeNo::ROOT).then(|| (self.view.root.clone(), request.pid()));
@@ -756,8 +752,8 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 if let Some(visit) = visit {
                     Box::pin(visit.require(&fs, READ)).await?;
                 }
-                if precedes_syncfs {
-                    Box::pin(fs.commit_or_save(GUESSED_SYNC_TIME_MAX)).await;
+                if let Some(candidate) = candidate {
+                    Box::pin(candidate.serve(&fs)).await?;
                 }
                 fs.directories().open_directory(inode?).await
             },
@@ -933,7 +929,10 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
             move |fs| async move {
                 if is_shutdown {
                     fs.write_back().stop_deferring();
-                    return Box::pin(make_safe(fs)).await.map(|()| Bytes::new());
+                    return match Box::pin(fs.commit_or_save(COMMIT_TIME_MAX)).await {
+                        Safety::InMemory => Err(FsError::Io),
+                        Safety::Committed | Safety::Saved => Ok(Bytes::new()),
+                    };
                 }
                 if is_leaving {
                     fs.write_back()

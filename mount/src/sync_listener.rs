@@ -8,7 +8,8 @@
 //! Invariants:
 //! - A stopped or frozen process of the mount blocks sync(2) for seconds only ([`process`]). A listener that
 //!   ends is replaced.
-//! - sync(2) cannot return an error, so all reports are left to `fsync` and `umount`.
+//! - sync(2) cannot return an error, so all reports are left to `fsync` and `umount`. For the same reason, it
+//!   waits for as long as neither the cluster nor the local disk takes the changes.
 
 mod device;
 pub mod process;
@@ -23,7 +24,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use quorumfs_fs::{Filesystem, Safety};
+use quorumfs_fs::{Filesystem, spawn_commit};
 use quorumfs_runtime::{Backoff, blocking};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -85,16 +86,17 @@ impl SyncListener {
                 tracing::warn!("this process did not respond in time, so `sync` may have committed nothing");
                 continue;
             }
-            if let Some(filesystem) = self.filesystem.get() {
-                let mut working = std::pin::pin!(filesystem.commit_or_save(COMMIT_TIME_MAX));
-                let safety = loop {
+            if let Some(filesystem) = self.filesystem.get().cloned() {
+                let mut working = spawn_commit(async move { filesystem.make_safe(COMMIT_TIME_MAX).await });
+                let result = loop {
                     match tokio::time::timeout(BUSY_INTERVAL, &mut working).await {
-                        Ok(safety) => break safety,
+                        Ok(result) => break result,
                         Err(_) => socket.write_u8(BUSY).await?,
                     }
                 };
-                if safety == Safety::InMemory {
+                if let Err(error) = result {
                     tracing::error!(
+                        %error,
                         "`sync` returns although changes are neither committed nor saved on this machine"
                     );
                 }

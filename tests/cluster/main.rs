@@ -161,6 +161,7 @@ mod s3 {
 mod scaling {
     mod costs;
     mod descriptors;
+    mod languages;
     mod memory;
     mod mounts;
     mod prefetch;

@@ -14,6 +14,7 @@ mod programs;
 mod sizes;
 mod snapshots;
 mod sqlite;
+mod syncfs;
 mod two_mounts;
 
 use std::collections::BTreeSet;

@@ -32,11 +32,6 @@ const INIT: u32 = 26;
 const INTERRUPT: u32 = 36;
 const BATCH_FORGET: u32 = 42;
 const FOPEN_DIRECT_IO: u32 = 1;
-const FUSE_INIT_EXT: u32 = 1 << 30;
-/// FUSE_REQUEST_TIMEOUT, in the second word of flags.
-const HAS_REQUEST_TIMEOUT: u32 = 1 << (42 - 32);
-/// This also ends the wait for a process in the freezer of cgroup v1, which no signal can kill.
-const REQUEST_TIMEOUT_S: u16 = 2 * super::COMMIT_TIME_MAX.as_secs() as u16;
 /// The number of the file.
 const INODE: u64 = 2;
 
@@ -98,16 +93,7 @@ impl PageFile {
             WRITE => return Ok(Some(PageWrite { request: id, bytes })),
             // As on a disk, a signal does not end a call.
             INTERRUPT | FORGET | BATCH_FORGET => return Ok(None),
-            INIT => structure(
-                64,
-                &[
-                    (0, &7u32.to_ne_bytes()),
-                    (4, &36u32.to_ne_bytes()),
-                    (12, &FUSE_INIT_EXT.to_ne_bytes()),
-                    (32, &HAS_REQUEST_TIMEOUT.to_ne_bytes()),
-                    (40, &REQUEST_TIMEOUT_S.to_ne_bytes()),
-                ],
-            ),
+            INIT => structure(64, &[(0, &7u32.to_ne_bytes()), (4, &36u32.to_ne_bytes())]),
             LOOKUP => [structure(40, &[(0, &INODE.to_ne_bytes())]), attributes()].concat(),
             GETATTR => [vec![0; 16], attributes()].concat(),
             OPEN => structure(16, &[(8, &FOPEN_DIRECT_IO.to_ne_bytes())]),

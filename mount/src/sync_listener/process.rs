@@ -4,8 +4,8 @@
 //! - The page is dirty again before the mount is asked, so each sync(2) waits for a commit that begins after
 //!   the call.
 //! - A mount that is silent for [`SILENCE_MAX`] is not waited for until it responds again.
-//! - If this process is stopped or frozen, a timer of the kernel kills it, which ends all waits for it. Linux
-//!   before 6.14 has no timeout for FUSE requests.
+//! - If this process is stopped or frozen, a timer of the kernel kills it, which ends all waits for it. A
+//!   timeout for FUSE requests would also end the wait for changes that have no copy yet.
 //! - Closing the loop device writes the page, and so waits for this process. The thread that has it open
 //!   therefore has descriptors of its own. When the process is killed, the other thread ends that wait.
 

@@ -4,7 +4,6 @@
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
 use nix::sys::signal::Signal;
@@ -72,10 +71,7 @@ fn diverted_directory_is_stale() {
             write_synced(&paused.path(&jobs).join(name), b"").expect("write");
         }
         fs::create_dir(paused.path(&jobs).join("out")).expect("mkdir");
-        // Without this flag, the mount would expect syncfs(2), and commit.
-        let mut options = File::options();
-        options.read(true).custom_flags(libc::O_DIRECTORY);
-        let out = options.open(paused.path(&jobs).join("out")).expect("open");
+        let out = File::open(paused.path(&jobs).join("out")).expect("open");
         paused.signal(Signal::SIGSTOP);
         let created = fs::create_dir(other.path(&jobs).join("out"));
         paused.signal(Signal::SIGCONT);

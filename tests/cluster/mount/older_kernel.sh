@@ -33,8 +33,6 @@ round() {
   cd / || return
   wait $id
   umount -l -i /run/mount
-  # On a slow machine, `sync -f` saves the changes for the next mount.
-  if [ "$1" = syncfs ]; then quorumfs-mount 127.0.0.1:3030 /run/mount -o nosync-listener --log-file /run/mount.log && umount /run/mount; fi
   echo "result $1: $(cat "/run/observer/$1"/* | grep -c page)"
   cat /run/mount.log
 }

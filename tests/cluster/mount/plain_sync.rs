@@ -1,21 +1,22 @@
-//! sync(2) commits every mount, and never hangs.
+//! sync(2) commits every mount, and waits only while its changes have no copy.
 //!
 //! The call reaches all listening mounts of the machine and waits for its disks, so the tests that make it
 //! exclude each other, and allow for delays. They start no process while they have unsynced data in an open
 //! file, because the child would close its copy of the descriptor.
 
 use std::fs::{self, File};
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::path::PathBuf;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quorumfs_tests::environment::{Finally, HANG, binary, tool, wait_for};
+use quorumfs_tests::environment::{Finally, HANG, binary, tool, wait_for, wait_until};
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::posix::{self, write_closed, write_synced};
-use quorumfs_tests::process::has_exited;
+use quorumfs_tests::process::{has_exited, spawn};
 use quorumfs_tests::sandbox::exclusive;
 use quorumfs_tests::shell::{run, shell_fails};
 use quorumfs_tests::slow_link::SlowLink;
@@ -193,6 +194,69 @@ fn p1_sync_saves_what_it_cannot_commit() {
 }
 
 #[test]
+fn p1_sync_waits_while_nothing_takes_the_changes() {
+    let _turn = exclusive(LOCK);
+    let sandbox = Sandbox::light("sync-full");
+    let cluster = one_node(&sandbox);
+    let disk = sandbox.small_disk("disk", 1);
+    let filler = disk.with_file_name("filler");
+    let variables = vec![("QUORUMFS_QUEUES".to_owned(), disk.display().to_string())];
+    for (name, command) in [("named", "sync -f ."), ("plain", "sync")] {
+        let on_small_disk = MountOptions {
+            variables: variables.clone(),
+            listens_for_sync: name == "plain",
+            ..options("restart=never")
+        };
+        let mut mount = cluster.mount_with(on_small_disk);
+        let mut file = File::create(mount.path(name)).expect("create");
+        file.write_all(b"one ")
+            .and_then(|()| file.sync_all())
+            .expect("write");
+        posix::fill_disk(&filler, 0);
+        // The command starts first, so that it inherits no descriptor with unsynced data.
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &format!("echo; read -r line; exec {command}")]);
+        shell
+            .current_dir(mount.directory())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
+        let mut syncing = spawn(shell).expect("start");
+        syncing
+            .stdout
+            .take()
+            .expect("a pipe")
+            .read_exact(&mut [0])
+            .expect("read");
+        cluster.signal(1, Signal::SIGSTOP);
+        file.write_all(b"two").expect("write");
+        drop(syncing.stdin.take());
+        wait_for("the mount has tried both", HANG, || {
+            assert_eq!(syncing.try_wait().expect("wait"), None, "{command}");
+            mount.log().contains("`sync` waits until")
+        });
+        // Either way out ends the wait.
+        if name == "named" {
+            fs::remove_file(&filler).expect("remove");
+        } else {
+            cluster.signal(1, Signal::SIGCONT);
+        }
+        let status = wait_until(command, HANG, || syncing.try_wait().expect("wait"));
+        assert!(status.success(), "{command}");
+        mount.kill_with_guard();
+        drop(file);
+        let same_place = MountOptions {
+            variables: variables.clone(),
+            ..MountOptions::at(mount.directory())
+        };
+        drop(mount);
+        cluster.signal(1, Signal::SIGCONT);
+        let next = cluster.mount_with(same_place);
+        assert_content(&next, name, b"one two");
+        next.unmount();
+    }
+}
+
+#[test]
 fn sync_outlasts_stopped_processes() {
     let _turn = exclusive(LOCK);
     let sandbox = Sandbox::light("sync-stopped");
@@ -221,13 +285,13 @@ fn sync_outlasts_stopped_processes() {
     assert_sync_commits(&cluster, mount);
 }
 
-/// syncfs(2) does not reach the mount, but the program opens the directory first.
+/// syncfs(2) does not reach the mount, but the program opens its operand first.
 #[test]
 fn p1_named_syncs_commit() {
     let sandbox = Sandbox::light("sync-named");
     let cluster = one_node(&sandbox);
     let other = cluster.mount();
-    for (number, command) in ["sync -f .", "quorumfs sync .", "quorumfs sync 1"]
+    for (number, command) in ["sync -f .", "sync -f 20", "quorumfs sync .", "quorumfs sync 1"]
         .iter()
         .enumerate()
     {
@@ -239,12 +303,6 @@ fn p1_named_syncs_commit() {
         );
         shell(&cluster.script_in(mount.directory(), &script));
         mount.kill_with_guard();
-        if command.contains("-f") {
-            // On a slow machine, it saves the changes for the next mount.
-            let same_place = MountOptions::at(mount.directory());
-            drop(mount);
-            cluster.mount_with(same_place).unmount();
-        }
         assert_content(&other, &format!("{number}/20"), b"page\n");
     }
     let script = "fails 'no file or directory in a QuorumFS mount' quorumfs sync .; fails 'No such file' quorumfs sync missing";

@@ -1,13 +1,15 @@
 //! Makes the accepted changes safe for `sync` and for a shutdown, which cannot report an error and must not
-//! wait for an absent cluster.
+//! wait for an absent cluster while the local disk has space.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
+use quorumfs_proto::FsError;
 
 use super::Filesystem;
+use crate::call_time::Awaited;
 use crate::{Cluster, Safety, spawn_commit};
 
 /// A commit that makes no progress for this time is not waited for. An election takes much less.
@@ -75,6 +77,45 @@ impl<C: Cluster> Filesystem<C> {
                     return safety;
                 }
                 tried_at = Some(Instant::now());
+            }
+        }
+    }
+
+    /// Like [`Filesystem::commit_or_save`], but if neither works, waits for the cluster or for space on the
+    /// local disk. Fails if the cluster then refuses a change for good, or after the timeout of calls. It is
+    /// safe to drop.
+    pub async fn make_safe(self: &Arc<Self>, limit: Duration) -> Result<(), FsError> {
+        if self.commit_or_save(limit).await != Safety::InMemory {
+            return Ok(());
+        }
+        tracing::warn!("`sync` waits until the cluster or the local disk takes the uncommitted changes");
+        let either = async {
+            tokio::select! {
+                biased;
+                committed = self.keep_committing() => committed,
+                () = self.keep_saving() => Ok(()),
+            }
+        };
+        self.write_back.within_call_time(|| Awaited::All, either).await
+    }
+
+    async fn keep_committing(self: &Arc<Self>) -> Result<(), FsError> {
+        loop {
+            let this = Arc::clone(self);
+            match spawn_commit(async move { this.commit_all().await }).await {
+                Err(FsError::NoSpace | FsError::QuotaExceeded) => {}
+                Err(error) if error.is_undecided() => {}
+                decided => return decided,
+            }
+            tokio::time::sleep(STALL_TIME).await;
+        }
+    }
+
+    async fn keep_saving(&self) {
+        loop {
+            tokio::time::sleep(STALL_TIME).await;
+            if self.write_back.save().await != Safety::InMemory {
+                return;
             }
         }
     }
