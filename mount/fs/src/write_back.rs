@@ -33,6 +33,7 @@ mod rejection;
 mod reports;
 mod restoring;
 pub(crate) mod saved;
+pub(crate) mod saved_directory;
 mod saving;
 
 use std::collections::VecDeque;

@@ -25,7 +25,8 @@ use tokio::sync::Notify;
 use super::Filesystem;
 use crate::write_back::RETRY_PAUSE;
 use crate::write_back::queue_file::Reading;
-use crate::write_back::saved::{Directory, Saving};
+use crate::write_back::saved::Saving;
+use crate::write_back::saved_directory::Directory;
 use crate::{Durability, FsOptions, Synchronous};
 
 /// How long a new mount waits for an unmounted process that is still committing the same queue.

@@ -13,7 +13,6 @@ use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Query};
 
-use super::queue_file::Damage;
 use crate::Cluster;
 use crate::handles::InodeState;
 use crate::state::buffer::{Pack, after_truncation};
@@ -23,6 +22,15 @@ use crate::write::validation::unless_rejected;
 const CONCURRENT_QUERIES: usize = 16;
 /// Maximum number of ranges that a message lists.
 const NAMED_RANGES_MAX: usize = 100;
+
+/// Data of a saved queue that is replaced by zeros, or cannot be verified.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Damage {
+    /// The sequence of its pack, or `None` for the held append.
+    pub(crate) pack: Option<u64>,
+    /// Its place in the file. That of the held append counts from its own start until it is sealed.
+    pub(crate) range: Range<u64>,
+}
 
 /// A file as its writer saw it.
 #[derive(Clone)]

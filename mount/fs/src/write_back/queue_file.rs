@@ -18,6 +18,7 @@ use quorumfs_proto::crc::crc32c;
 use quorumfs_proto::{InodeNumber, codec};
 use serde::{Deserialize, Serialize};
 
+use super::completion::Damage;
 use super::saved::Contents;
 use crate::state::buffer::Pack;
 use crate::state::pending::saved::SavedData;
@@ -56,15 +57,6 @@ pub(crate) enum Reading {
     Damaged(Contents, BTreeMap<InodeNumber, Vec<Damage>>),
     /// Not even the names of the files are left.
     Destroyed,
-}
-
-/// Data that is replaced by zeros or, in the first format, cannot be verified.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Damage {
-    /// The sequence of its pack, or `None` for the held append.
-    pub(crate) pack: Option<u64>,
-    /// Its place in the file. That of the held append counts from its own start until it is sealed.
-    pub(crate) range: Range<u64>,
 }
 
 pub(super) fn encode(mut contents: Contents) -> Vec<u8> {

@@ -31,8 +31,7 @@ use quorumfs_proto::{
     Query, Timestamp, XattrName,
 };
 
-use super::completion::{Source, Written, damaged, describe};
-use super::queue_file::Damage;
+use super::completion::{Damage, Source, Written, damaged, describe};
 use crate::mount::Mount;
 use crate::state::buffer::Pack;
 use crate::state::queue::Change;

@@ -9,7 +9,7 @@ use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::{Command, FsError, InodeNumber, Operation, Outcome, Query};
 
 use super::WriteBack;
-use super::queue_file::Damage;
+use super::completion::Damage;
 use super::recovery::{Recovery, Unborn};
 use super::saved::Contents;
 use crate::handles::InodeState;

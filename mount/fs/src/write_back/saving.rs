@@ -20,7 +20,8 @@ use quorumfs_proto::conflict::Seen;
 
 use super::WriteBack;
 use super::recovery::timestamp;
-use super::saved::{Contents, Directory, FileState, Progress, Saving, Writer};
+use super::saved::{Contents, FileState, Progress, Saving, Writer};
+use super::saved_directory::Directory;
 use crate::mount::claims::claims_of;
 use crate::state::flights::Table;
 use crate::state::pending::saved::{Remainder, SavedExtent};
