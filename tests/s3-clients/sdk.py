@@ -188,6 +188,13 @@ def unsupported_features() -> None:
     fails("NoSuchLifecycleConfiguration", s3.get_bucket_lifecycle_configuration)
     fails("NotImplemented", s3.put_object, Key="secret", Body=b"x", ServerSideEncryption="AES256")
     fails("NoSuchKey", s3.get_object, Key="secret")
+    s3.put_object(**BUCKET, Key="plain", Body=b"x")
+    assert s3.list_object_annotations(**BUCKET, Key="plain")["Annotations"] == []
+    fails("NoSuchKey", s3.list_object_annotations, Key="secret")
+    fails("NoSuchAnnotation", s3.get_object_annotation, Key="plain", AnnotationName="a")
+    fails("NotImplemented", s3.put_object_annotation, Key="plain", AnnotationName="a", AnnotationPayload=b"y")
+    fails("NotImplemented", s3.delete_object_annotation, Key="plain", AnnotationName="a")
+    assert read("plain") == b"x"
 
 
 s3.create_bucket(**BUCKET, ObjectOwnership="ObjectWriter")

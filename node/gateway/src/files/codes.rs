@@ -235,6 +235,7 @@ s3_codes! {
     MetadataTooLarge BAD_REQUEST,
     MethodNotAllowed METHOD_NOT_ALLOWED,
     MissingContentLength LENGTH_REQUIRED,
+    NoSuchAnnotation NOT_FOUND,
     NoSuchBucket NOT_FOUND,
     NoSuchBucketPolicy NOT_FOUND,
     NoSuchCORSConfiguration NOT_FOUND,

@@ -62,7 +62,7 @@ operations! {
     DeleteObject "versionId",
     DeleteObjects "delete",
     GetObjectAttributes "attributes versionId",
-    GetObjectSetting "versionId",
+    GetObjectSetting "annotation-prefix versionId",
     PutObjectSetting "versionId",
     GetObjectTagging "tagging versionId",
     PutObjectTagging "tagging versionId",
@@ -155,7 +155,7 @@ impl Operation {
                 || [signature_v2::ACCESS_KEY, signature_v2::SIGNATURE].contains(&name)
                 || is_upload_header(name)
                 // Web pages defeat caches with URLs such as `logo.png?123`.
-                || (is_download && !matches!(name, "annotation" | "torrent" | "uploads"))
+                || (is_download && !matches!(name, "torrent" | "uploads"))
                 || setting.is_some_and(|setting| setting.name == name)
                 || (method.is_safe() && (!value.is_empty() || name.starts_with("response-")));
             if !is_harmless && !operation.has_parameter(name) {

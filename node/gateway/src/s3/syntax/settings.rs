@@ -26,6 +26,8 @@ enum Reading {
     Element(&'static str, &'static str),
     /// An empty list of configurations, or an error if the request names one.
     List(&'static str),
+    /// An empty list of annotations, or an error if the request names one.
+    Annotations,
     PrivateAcl,
 }
 
@@ -134,6 +136,7 @@ const OF_BUCKETS: &[Setting] = &[
 
 const OF_OBJECTS: &[Setting] = &[
     ACL,
+    setting("annotation", "", Reading::Annotations, ""),
     absent("legal-hold", Code::NoSuchObjectLockConfiguration),
     absent("retention", Code::NoSuchObjectLockConfiguration),
 ];
@@ -184,12 +187,17 @@ impl Setting {
         };
         let mut xml = Xml::new(match self.reading {
             Reading::List(root) => root,
+            Reading::Annotations => "ListObjectAnnotationsOutput",
             _ => self.root,
         });
         match self.reading {
             Reading::Absent(code) => return absent(code),
             Reading::List(_) if parameters.has("id") => return absent(Code::NoSuchConfiguration),
             Reading::List(_) => xml.text("IsTruncated", false),
+            Reading::Annotations if parameters.has("annotationName") => {
+                return absent(Code::NoSuchAnnotation);
+            }
+            Reading::Annotations => xml.open("Annotations").close().text("AnnotationCount", 0),
             Reading::Empty => &mut xml,
             Reading::Element(name, text) => xml.text(name, text),
             Reading::PrivateAcl => return Ok(acl(Readers::Owner)),
