@@ -235,8 +235,8 @@ fn operation_for(change: &PropertyChange, found: &Attributes) -> Result<Operatio
         let time = change
             .value
             .as_ref()
-            .and_then(|value| httpdate::parse_http_date(value.text.trim()).ok());
-        let time = SetTime::At(time.ok_or(409u16)?.into());
+            .and_then(|value| times::parse_property(&value.text));
+        let time = SetTime::At(time.ok_or(409u16)?);
         let changes = AttributeChanges {
             mtime: is_mtime.then_some(time),
             atime: is_atime.then_some(time),

@@ -13,12 +13,41 @@ pub(crate) fn http_date(time: Timestamp) -> Option<String> {
         .then(|| httpdate::fmt_http_date(time.into()))
 }
 
+/// Parses the value of a WebDAV property: an HTTP date, or Unix seconds as rclone and ownCloud send them.
+pub(crate) fn parse_property(text: &str) -> Option<Timestamp> {
+    parse_seconds(text).or_else(|| httpdate::parse_http_date(text.trim()).ok().map(Timestamp::from))
+}
+
+/// Parses Unix seconds.
+pub(crate) fn parse_seconds(text: &str) -> Option<Timestamp> {
+    let seconds: f64 = text.trim().parse().ok()?;
+    // Most clients do not preserve fractions of a second anyway.
+    (seconds.is_finite() && seconds.abs() < 1e12).then(|| Timestamp::from_seconds(seconds.floor() as i64))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn at(seconds: i64, nanoseconds: u32) -> Timestamp {
         Timestamp { seconds, nanoseconds }
+    }
+
+    #[test]
+    fn properties_have_dates_or_seconds() {
+        for (text, seconds) in [
+            ("Sun, 06 Nov 1994 08:49:37 GMT", Some(784_111_777)),
+            ("\n 784111777 ", Some(784_111_777)),
+            ("-86400", Some(-86_400)),
+            ("yesterday", None),
+            ("", None),
+        ] {
+            assert_eq!(
+                parse_property(text),
+                seconds.map(|seconds| at(seconds, 0)),
+                "{text:?}"
+            );
+        }
     }
 
     #[test]

@@ -20,6 +20,7 @@ use crate::files::idempotency::{KEY_BYTES_MAX, Lookup, Subject};
 use crate::files::locate::{self, display_names};
 use crate::files::path::{FilePath, display};
 use crate::files::store::{Parents, Stored, Upload};
+use crate::files::times::parse_seconds;
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Marks a response that was replayed from the idempotency cache.
@@ -158,9 +159,7 @@ pub(super) fn reject_unsupported(headers: &HeaderMap) -> Result<(), ApiError> {
 
 /// Returns the modification time that the client supplied, if any.
 pub(crate) fn client_mtime(headers: &HeaderMap) -> Option<Timestamp> {
-    let seconds: f64 = headers.get(MTIME_HEADER)?.to_str().ok()?.trim().parse().ok()?;
-    // Most clients do not preserve fractions of a second anyway.
-    (seconds.is_finite() && seconds.abs() < 1e12).then(|| Timestamp::from_seconds(seconds.floor() as i64))
+    parse_seconds(headers.get(MTIME_HEADER)?.to_str().ok()?)
 }
 
 /// Returns the permissions that the client supplied, if any.
