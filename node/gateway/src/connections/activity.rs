@@ -6,7 +6,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
-use std::os::fd::{AsRawFd as _, RawFd};
+use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd, RawFd};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
@@ -15,6 +15,7 @@ use std::time::{Duration, SystemTime};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -68,7 +69,7 @@ pub struct Activity {
     began: Instant,
     requests: AtomicU32,
     has_had_request: AtomicBool,
-    /// The time at which the last request ended, or 0 if there has been none.
+    /// The time at which the last request ended or bytes of it were discarded, or 0 if there has been none.
     idle_since_ms: AtomicU64,
     /// Time at which the client last sent or acknowledged a byte.
     progress_at_ms: AtomicU64,
@@ -126,6 +127,12 @@ impl Activity {
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.has_had_request.store(true, Ordering::Relaxed);
         RequestGuard(Arc::clone(self))
+    }
+
+    /// Notes bytes of a request that has ended. They keep the connection open, but not from being evicted.
+    pub(super) fn note_discarded(&self) {
+        self.note_progress();
+        self.idle_since_ms.store(self.now_ms(), Ordering::Relaxed);
     }
 
     /// Returns the time since the last request ended; `None` while a request is in progress or bytes are not
@@ -215,17 +222,25 @@ pub struct Metered {
     activity: Arc<Activity>,
     buffer: ReceiveBuffer,
     window: Option<SustainedWindow>,
+    heir: Option<oneshot::Sender<OwnedFd>>,
 }
 
 impl Metered {
-    /// Wraps `stream`; its bytes are counted in `activity`.
-    pub fn new(stream: TcpStream, activity: Arc<Activity>, buffer: ReceiveBuffer) -> Metered {
+    /// Wraps `stream`; its bytes are counted in `activity`. The HTTP library does not return a stream, so the
+    /// socket is sent to `heir` on drop.
+    pub fn new(
+        stream: TcpStream,
+        activity: Arc<Activity>,
+        buffer: ReceiveBuffer,
+        heir: oneshot::Sender<OwnedFd>,
+    ) -> Metered {
         activity.descriptor.store(stream.as_raw_fd(), Ordering::Relaxed);
         Metered {
             stream,
             activity,
             buffer,
             window: None,
+            heir: Some(heir),
         }
     }
 
@@ -238,6 +253,11 @@ impl Metered {
 impl Drop for Metered {
     fn drop(&mut self) {
         self.activity.descriptor.store(CLOSED, Ordering::Relaxed);
+        if let Some(heir) = self.heir.take()
+            && let Ok(socket) = self.stream.as_fd().try_clone_to_owned()
+        {
+            let _ = heir.send(socket);
+        }
     }
 }
 

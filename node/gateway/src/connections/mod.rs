@@ -2,17 +2,20 @@
 //! independent of the routes.
 //!
 //! - Connections are limited in total and per client ([`slots`]). At the limit, a new connection evicts an
-//!   idle or stalled one.
+//!   idle or stalled one, or else gets 503 ([`overload`]).
 //! - A connection with no request in progress is closed after [`ClientTimeouts::close_after`], even if some
 //!   request headers have arrived. The same timeout applies to a client that stops reading a response, but
 //!   not while the node is processing a request.
 //! - A request fails if its body stalls for that long ([`request_body`]).
+//! - What remains of a body after the response is discarded, so that the client gets that ([`lingering`]).
 //! - A request that changes something outlives its client ([`departure`]), and keeps its connection's slot.
 //! - On HTTP/2, the timeout also applies to each response separately ([`progress`]).
 
 mod activity;
 mod departure;
 mod isolated;
+mod lingering;
+mod overload;
 mod progress;
 mod public_certificate;
 mod request_body;
@@ -28,12 +31,10 @@ pub use isolated::serve_isolated;
 pub use progress::{ClientProgress, ClientTimeouts, Requester, monitored_body};
 pub use public_certificate::PublicCertificate;
 pub use request_body::BodyTimeout;
-pub(crate) use request_body::lingering;
 pub use socket_buffers::ReceiveBuffer;
 pub use tls::{Tls, is_navigation};
 
 use std::convert::Infallible;
-use std::io::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -52,12 +53,13 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tower::Service as _;
 
 use activity::{Metered, RequestGuard};
+use lingering::Lingering;
 use slots::{ConnectionSlot, ConnectionSlots};
 use tls::{Accepted, require_https};
 
@@ -73,15 +75,13 @@ const BUFFER_BYTES_MAX: usize = 128 << 10;
 /// Responses up to this size are handed to an HTTP/2 connection without monitoring; its flow-control window
 /// is 64 KiB.
 const UNMONITORED_BYTES_MAX: u64 = 16 << 10;
+/// wget, urllib and OkHttp send a file once before they learn that it needs a password, so this must cover
+/// large files.
+const LINGER_BYTES_MAX: u64 = 4 << 30;
 /// How many times a connection's activity is checked per timeout period.
 const CHECKS_PER_TIMEOUT: u32 = 15;
 /// Delay after a failed accept, for example without free file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(500);
-
-/// The response when the connection limit is reached and no connection can be evicted.
-const REFUSAL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 2\r\n\
-    content-type: application/json\r\ncontent-length: 138\r\n\r\n\
-    {\"code\":\"unavailable\",\"message\":\"all connections that this client may have are in use\",\"hint\":\"use fewer connections, or try again later\"}";
 
 /// Connection limits and client timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,6 +93,8 @@ pub struct Limits {
     pub per_client_max: usize,
     /// The timeouts for inactive clients.
     pub timeouts: ClientTimeouts,
+    /// The maximum number of bytes that are discarded after a request.
+    pub linger_bytes_max: u64,
     /// How the receive buffers grow.
     pub receive_buffer: ReceiveBuffer,
     /// How the paths of uploads begin.
@@ -114,6 +116,7 @@ impl Limits {
             // One client may be a proxy for nearly all users.
             per_client_max: connections_max - connections_max / 4,
             timeouts: ClientTimeouts::default(),
+            linger_bytes_max: LINGER_BYTES_MAX,
             receive_buffer: ReceiveBuffer::Automatic,
             upload_prefixes: &["/upload/", "/dav/", "/shared/"],
         }
@@ -130,6 +133,9 @@ pub async fn serve(
     stop: impl Future<Output = ()>,
 ) {
     let slots = ConnectionSlots::new(limits);
+    let beyond = overload::limits_beyond(limits);
+    let refusals = ConnectionSlots::new(beyond);
+    let descriptors_max = limits.connections_max + beyond.connections_max;
     let stopping = CancellationToken::new();
     let mut connections = JoinSet::new();
     tokio::pin!(stop);
@@ -138,20 +144,19 @@ pub async fn serve(
             () = &mut stop => break,
             Some(_) = connections.join_next() => continue,
             // An evicted connection keeps its descriptor until its task has ended.
-            accepted = listener.accept(), if connections.len() <= limits.connections_max => accepted,
+            accepted = listener.accept(), if connections.len() <= descriptors_max => accepted,
         };
         match accepted {
-            Ok((stream, address)) => match slots.admit(address.ip()) {
-                Some(slot) => {
-                    let served = ServerState {
-                        router: router.clone(),
-                        limits,
-                        stopping: stopping.child_token(),
-                    };
+            Ok((stream, address)) => {
+                if let Some(slot) = slots.admit(address.ip()) {
+                    let served = Connection::new(&slot, router.clone(), limits, &stopping);
+                    connections.spawn(serve_connection(stream, tls.clone(), slot, served));
+                } else if let Some(slot) = refusals.admit(address.ip()) {
+                    let mut served = Connection::new(&slot, Router::new(), limits, &stopping);
+                    served.router = overload::router(served.closing.clone());
                     connections.spawn(serve_connection(stream, tls.clone(), slot, served));
                 }
-                None => refuse(stream),
-            },
+            }
             Err(error) if is_connection_error(&error) => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot accept HTTP connections");
@@ -174,72 +179,117 @@ fn is_connection_error(error: &std::io::Error) -> bool {
     )
 }
 
-/// Sends [`REFUSAL`] and closes the connection. The send does not block; if it fails, the client gets no
-/// response.
-fn refuse(stream: TcpStream) {
-    if let Ok(mut stream) = stream.into_std() {
-        let _ = stream.write_all(REFUSAL);
+/// What the task of a connection needs.
+struct Connection {
+    router: Router,
+    limits: Limits,
+    activity: Arc<Activity>,
+    lingering: Arc<Lingering>,
+    /// Has a permit for each change that may outlive its client. An HTTP/2 client could otherwise start any
+    /// number of them, by resetting their streams.
+    changes: Arc<Semaphore>,
+    /// Cancelled when the connection must take no further request.
+    closing: CancellationToken,
+}
+
+impl Connection {
+    fn new(
+        slot: &ConnectionSlot,
+        router: Router,
+        limits: Limits,
+        stopping: &CancellationToken,
+    ) -> Connection {
+        let activity = Arc::clone(&slot.activity);
+        Connection {
+            router,
+            limits,
+            lingering: Arc::new(Lingering::new(Arc::clone(&activity), limits, stopping.clone())),
+            activity,
+            changes: Arc::new(Semaphore::new(CHANGES_MAX as usize)),
+            closing: stopping.child_token(),
+        }
     }
 }
 
-/// The server state that each connection needs.
-struct ServerState {
-    router: Router,
-    limits: Limits,
-    stopping: CancellationToken,
+/// Why a connection has ended.
+#[derive(PartialEq, Eq)]
+enum Ending {
+    /// The HTTP library has ended it, perhaps with a response that the client has yet to read.
+    Finished,
+    /// Its client was inactive or evicted, or has failed the handshake.
+    Abandoned,
 }
 
-async fn serve_connection(stream: TcpStream, tls: Option<Tls>, slot: ConnectionSlot, served: ServerState) {
+async fn serve_connection(stream: TcpStream, tls: Option<Tls>, _slot: ConnectionSlot, served: Connection) {
     // Without TCP_NODELAY the end of a response may wait for the client's acknowledgement. A failure only
     // costs time.
     let _ = stream.set_nodelay(true);
     socket_buffers::limit_unsent(&stream);
-    let stream = Metered::new(stream, Arc::clone(&slot.activity), served.limits.receive_buffer);
-    let Some(tls) = tls else {
-        return serve_stream(stream, Extensions::new(), slot, served).await;
+    let (heir, socket) = oneshot::channel();
+    let stream = Metered::new(
+        stream,
+        Arc::clone(&served.activity),
+        served.limits.receive_buffer,
+        heir,
+    );
+    let ending = match tls {
+        Some(tls) => serve_tls(stream, &tls, &served).await,
+        None => serve_stream(stream, Extensions::new(), served.router.clone(), &served).await,
     };
+    if let Ok(socket) = socket.await
+        && ending == Ending::Finished
+        && let Ok(socket) = TcpStream::from_std(socket.into())
+    {
+        served.lingering.close(socket).await;
+    }
+    let _ended = served.changes.acquire_many(CHANGES_MAX).await;
+}
+
+async fn serve_tls(stream: Metered, tls: &Tls, served: &Connection) -> Ending {
     let handshake = tls.accept(stream);
     let accepted = tokio::select! {
         accepted = tokio::time::timeout(served.limits.timeouts.close_after, handshake) => accepted,
-        () = slot.activity.evicted.cancelled() => return,
+        () = served.activity.evicted.cancelled() => return Ending::Abandoned,
     };
     match accepted {
-        Ok(Ok(Accepted::Encrypted(stream, identity))) => serve_stream(stream, identity, slot, served).await,
+        Ok(Ok(Accepted::Encrypted(stream, identity))) => {
+            serve_stream(stream, identity, served.router.clone(), served).await
+        }
         Ok(Ok(Accepted::Plain(stream))) => {
             let router = Router::new().fallback(require_https);
-            serve_stream(stream, Extensions::new(), slot, ServerState { router, ..served }).await;
+            serve_stream(stream, Extensions::new(), router, served).await
         }
         // For example, a browser does not trust the CA. The browser tells its user why, so the debug level is
         // enough.
-        Ok(Err(error)) => tracing::debug!(%error, "a TLS handshake failed"),
-        Err(_) => {}
+        Ok(Err(error)) => {
+            tracing::debug!(%error, "a TLS handshake failed");
+            Ending::Abandoned
+        }
+        Err(_) => Ending::Abandoned,
     }
 }
 
 async fn serve_stream(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     identity: Extensions,
-    slot: ConnectionSlot,
-    served: ServerState,
-) {
-    let ServerState {
-        router,
-        limits: Limits {
-            timeouts,
-            upload_prefixes,
-            ..
-        },
-        stopping,
-    } = served;
-    let activity = &slot.activity;
-    // An HTTP/2 client could otherwise start any number of changes, by resetting their streams.
-    let changes = Arc::new(Semaphore::new(CHANGES_MAX as usize));
+    router: Router,
+    served: &Connection,
+) -> Ending {
+    let Limits {
+        timeouts,
+        upload_prefixes,
+        ..
+    } = served.limits;
+    let activity = &served.activity;
     let service = {
-        let (activity, changes) = (Arc::clone(activity), Arc::clone(&changes));
+        let activity = Arc::clone(activity);
+        let changes = Arc::clone(&served.changes);
+        let lingering = Arc::clone(&served.lingering);
         service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
             let (mut head, body) = request.into_parts();
             head.extensions.extend(identity.clone());
             let body = request_body::with_timeout(Body::new(body), timeouts.close_after);
+            let (body, expectation) = lingering.wrap(&head, body);
             let permit = departure::is_change(&head).then(|| changes.clone().try_acquire_owned());
             let arrival = permit
                 .is_some()
@@ -253,7 +303,7 @@ async fn serve_stream(
                 }
                 _ => handle(head).right_future(),
             };
-            responding.map(Ok::<_, Infallible>)
+            responding.map(move |response| Ok::<_, Infallible>(expectation.settle(response)))
         })
     };
     let mut builder = Builder::new(TokioExecutor::new());
@@ -277,16 +327,16 @@ async fn serve_stream(
     loop {
         let is_stopping = tokio::select! {
             // The result of the connection is irrelevant to the server.
-            _ = &mut connection => break,
-            () = slot.activity.evicted.cancelled() => break,
-            () = stopping.cancelled(), if !is_shutting_down => true,
+            _ = &mut connection => return Ending::Finished,
+            () = activity.evicted.cancelled() => return Ending::Abandoned,
+            () = served.closing.cancelled(), if !is_shutting_down => true,
             _ = checks.tick() => false,
         };
         activity.update();
         let is_idle = activity.idle().is_some_and(|idle| idle >= timeouts.close_after);
         if activity.stalled() >= timeouts.close_after || (is_idle && is_shutting_down) {
             tracing::debug!(is_idle, "closing the connection of an inactive HTTP client");
-            break;
+            return Ending::Abandoned;
         }
         if is_idle || is_stopping {
             // On HTTP/2 a request that arrives at this moment is rejected explicitly, so the client can retry
@@ -295,8 +345,6 @@ async fn serve_stream(
             is_shutting_down = true;
         }
     }
-    drop(connection);
-    let _ended = changes.acquire_many(CHANGES_MAX).await;
 }
 
 /// Passes a request to `router`, and counts it as in progress until the response has been delivered.

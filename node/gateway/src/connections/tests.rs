@@ -233,13 +233,9 @@ async fn a_client_at_its_limit_gets_a_503() {
     let slow = "POST /slow HTTP/1.1\r\nhost: x\r\n\r\n";
     let _busy: Vec<_> = (0..3).map(|_| server.sends(slow)).collect();
     tokio::time::sleep(TIMEOUTS.close_after / 2).await;
-    let (answer, _) = server.all_that_comes("").await;
+    let answer = server.small().await;
     let (head, body) = answer.split_once("\r\n\r\n").expect("an answer");
     assert!(head.starts_with("HTTP/1.1 503 "), "{head}");
-    assert!(
-        head.ends_with(&format!("content-length: {}", body.len())),
-        "{head}"
-    );
     let body: serde_json::Value = serde_json::from_str(body).expect("JSON");
     assert_eq!(body["code"], "unavailable");
 }
@@ -304,4 +300,120 @@ async fn a_stopping_server_completes_its_requests() {
     assert!(answer.ends_with("done"), "{answer}");
     tokio::time::timeout(LIMIT, served).await.unwrap().unwrap();
     drop(idle);
+}
+
+/// The head of a request for which no route exists.
+fn refused_head(headers: &str) -> String {
+    format!("PUT /unknown HTTP/1.1\r\nhost: x\r\n{headers}\r\n\r\n")
+}
+
+/// Heads whose rest is discarded as a body, and as bytes of a connection that has ended.
+fn refused_heads(body_bytes: u64) -> [(String, &'static str); 3] {
+    let length = format!("content-length: {body_bytes}");
+    [
+        (refused_head(&length), "HTTP/1.1 404 "),
+        (
+            refused_head(&format!("{length}\r\nexpect: 100-continue")),
+            "HTTP/1.1 404 ",
+        ),
+        (refused_head("content-length: many"), "HTTP/1.1 400 "),
+    ]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refusal_arrives_after_a_body_that_outlasts_the_timeout() {
+    const PIECES: u64 = 40;
+    let server = serve_with(limits(100)).await;
+    let clients = refused_heads(PIECES << 10).map(|(head, status)| {
+        let mut stream = server.sends(&head);
+        quorumfs_runtime::blocking(move || {
+            for _ in 0..PIECES {
+                stream.write_all(&[7; 1 << 10]).expect("the server keeps reading");
+                std::thread::sleep(TIMEOUTS.close_after / 10);
+            }
+            let mut answer = String::new();
+            stream
+                .read_to_string(&mut answer)
+                .expect("the silence ends the connection");
+            assert!(answer.starts_with(status), "{answer}");
+            assert!(
+                !head.contains("expect") || answer.contains("connection: close"),
+                "{answer}"
+            );
+        })
+    });
+    futures::future::try_join_all(clients).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lingering_ends_after_its_bytes_or_a_silence() {
+    let limits = Limits {
+        linger_bytes_max: 1 << 20,
+        ..limits(100)
+    };
+    let server = serve_with(limits).await;
+    for (head, _) in refused_heads(1 << 40) {
+        let mut endless = server.sends(&head);
+        let mut silent = server.sends(&head);
+        let checking = quorumfs_runtime::blocking(move || {
+            // The kernel's buffers take a few more.
+            assert!(
+                (0..64).any(|_| endless.write_all(&vec![7; 1 << 20]).is_err()),
+                "{head}"
+            );
+            silent
+                .read_to_end(&mut Vec::new())
+                .expect("the server stops writing");
+            // Only a write shows whether it still reads, and each is progress.
+            let has_ended = (1..10).any(|round| {
+                std::thread::sleep(TIMEOUTS.close_after * 2 * round);
+                (0..3).any(|_| silent.write_all(b"x").is_err())
+            });
+            assert!(has_ended, "{head}");
+        });
+        checking.await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lingering_keeps_no_slot_from_other_clients() {
+    for (head, status) in refused_heads(1 << 40) {
+        let server = serve_with(limits(1)).await;
+        let mut lingering = server.sends(&head);
+        let mut answer = [0; 13];
+        lingering.read_exact(&mut answer).unwrap();
+        assert_eq!(answer, status.as_bytes());
+        let trickling = quorumfs_runtime::blocking(move || {
+            while lingering.write_all(b"x").is_ok() {
+                std::thread::sleep(TIMEOUTS.preempt_after / 10);
+            }
+        });
+        let served = async { while !server.small().await.ends_with("hello") {} };
+        let (ended, ()) = tokio::time::timeout(LIMIT, async { tokio::join!(trickling, served) })
+            .await
+            .unwrap();
+        ended.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_browser_is_told_to_stop_sending() {
+    let limits = Limits {
+        linger_bytes_max: u64::MAX,
+        ..limits(100)
+    };
+    let server = serve_with(limits).await;
+    let stream = TcpStream::connect(server.address).await.unwrap();
+    let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
+    let (mut client, connection) = handshake.await.unwrap();
+    tokio::spawn(connection);
+    let held = server.bodies.one();
+    let endless = stream::repeat_with(move || {
+        let _held = &held;
+        Ok::<_, std::io::Error>(Bytes::from_static(&[7; 1 << 10]))
+    });
+    let request = Request::put(format!("http://{}/unknown", server.address)).header("sec-fetch-mode", "cors");
+    let response = client.send_request(request.body(Body::from_stream(endless)).unwrap());
+    assert_eq!(response.await.unwrap().status(), 404);
+    server.bodies.falls_to(0).await;
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::http::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HOST};
 use axum::http::uri::Authority;
-use axum::http::{Extensions, HeaderMap, Method, StatusCode, Uri};
+use axum::http::{Extensions, HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use quorumfs_runtime::tls::{Certificates, Port};
 use rustls::server::Acceptor;
@@ -78,8 +78,10 @@ impl Tls {
 
 /// Whether a browser has sent the request in order to display the response.
 pub fn is_navigation(headers: &HeaderMap) -> bool {
-    let types = headers.get(ACCEPT);
-    types.is_some_and(|types| types.as_bytes().starts_with(b"text/html"))
+    /// How the default of Java's `HttpURLConnection` begins.
+    const OF_JAVA: &[u8] = b"text/html, image/gif";
+    let types = headers.get(ACCEPT).map(HeaderValue::as_bytes);
+    types.is_some_and(|types| types.starts_with(b"text/html") && !types.starts_with(OF_JAVA))
 }
 
 /// Responds to plain HTTP. Only a browser is redirected: a script would keep working, and keep sending its

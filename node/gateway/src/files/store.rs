@@ -196,17 +196,8 @@ impl Upload {
                     .write_in_turn(&file, offset, piece.bytes.clone(), remaining_bytes)
                     .await;
                 drop(piece);
-                if let Err(error) = written
-                    .map_err(ApiError::from)
-                    .and_then(|()| file.check_written())
-                {
-                    if error.status == axum::http::StatusCode::INSUFFICIENT_STORAGE {
-                        // Without the response, the client would take a lack of space for a broken
-                        // connection, and try again.
-                        body.discard();
-                    }
-                    return Err(error);
-                }
+                written?;
+                file.check_written()?;
                 offset += length;
                 piece = body.next_piece(budget).await?;
             }

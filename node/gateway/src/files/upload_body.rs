@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::budget::{MemoryBudget, Reservation};
 use super::chunk_buffers::{ChunkBuffers, Pace};
 use super::error::{ApiError, ErrorCode};
-use crate::connections::{BodyTimeout, ClientProgress, lingering};
+use crate::connections::{BodyTimeout, ClientProgress};
 
 const CHUNK_BYTES: usize = CHUNK_BYTES_MAX as usize;
 /// The size of a chunk without a buffer: the smallest that is still replicated along a chain.
@@ -172,11 +172,6 @@ impl UploadBody {
     /// Returns the part of the body that has not been returned yet.
     pub(crate) fn into_rest(self) -> impl Stream<Item = Result<Bytes, axum::Error>> {
         stream::iter([Ok(self.buffered)]).chain(self.stream)
-    }
-
-    /// Discards the rest in the background, so that a client that is still sending gets the response.
-    pub(crate) fn discard(self) {
-        drop(lingering(Body::from_stream(self.stream), false));
     }
 
     fn receive(&mut self, bytes: Bytes) -> Result<(), ApiError> {

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use axum::Router;
-use axum::body::{Body, HttpBody as _};
+use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::header::{CONNECTION, EXPECT, VARY};
+use axum::http::header::VARY;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Method, Version};
+use axum::http::{HeaderMap, HeaderValue, Method};
 use axum::response::Response;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -37,7 +37,7 @@ use super::syntax::unsupported;
 use super::{
     buckets, copy, cors, delete, form, get, keep_alive, list, multipart, public, settings, tagging, write,
 };
-use crate::connections::{ClientProgress, Requester, lingering};
+use crate::connections::{ClientProgress, Requester};
 use crate::files::access::Caller;
 use crate::files::{Rights, Service, media, origin};
 
@@ -76,8 +76,6 @@ struct Client {
 
 async fn serve(State(server): State<Server>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
-    let expects_continue = parts.version == Version::HTTP_11 && parts.headers.contains_key(EXPECT);
-    let is_empty = body.is_end_stream();
     let mut exchange = Exchange {
         method: parts.method.clone(),
         label: RequestLabel::new(parts.uri.path()),
@@ -87,7 +85,7 @@ async fn serve(State(server): State<Server>, request: Request) -> Response {
         cors: HeaderMap::new(),
         server,
     };
-    let result = AssertUnwindSafe(exchange.run(parts, lingering(body, expects_continue)))
+    let result = AssertUnwindSafe(exchange.run(parts, body))
         .catch_unwind()
         .await
         .unwrap_or_else(|_| Err(crashed()));
@@ -100,8 +98,6 @@ async fn serve(State(server): State<Server>, request: Request) -> Response {
     if let Err(error) = &result {
         tracing::debug!(id = label.id, ?operation, code = ?error.code, reason = ?error.message, "rejected an S3 request");
     }
-    // Without a `100 Continue`, the two sides may disagree on what comes next on the connection.
-    let must_close = expects_continue && (is_empty || result.is_err());
     let mut response = result.unwrap_or_else(|error| error.respond(&label));
     response.extensions_mut().insert(operation);
     let headers = response.headers_mut();
@@ -111,9 +107,6 @@ async fn serve(State(server): State<Server>, request: Request) -> Response {
     // an `<img>`.
     headers.entry(VARY).or_insert(HeaderValue::from_static("Origin"));
     media::confine(headers);
-    if must_close {
-        headers.insert(CONNECTION, HeaderValue::from_static("close"));
-    }
     response
 }
 
