@@ -4,6 +4,7 @@
 pub mod admin;
 pub mod authorization;
 pub mod backup_facts;
+pub mod error_page;
 pub mod metrics;
 pub mod pages;
 mod people;

@@ -35,6 +35,7 @@ use quorumfs_node_gateway::s3::syntax::error::S3Error;
 use quorumfs_node_http::authorization::own_token::OwnToken;
 use quorumfs_node_http::authorization::{self, Authorizer};
 use quorumfs_node_http::backup_facts::backup_facts;
+use quorumfs_node_http::error_page::with_error_pages;
 use quorumfs_node_http::metrics::{with_request_metrics, with_s3_metrics};
 use quorumfs_node_http::public_buckets::current_public_buckets;
 use quorumfs_node_http::stopping::until_stopping;
@@ -233,7 +234,8 @@ pub async fn serve_http(
         ))
         .merge(pages::routes());
     let router = authorization::protected(gateway.rest(admin), authorizer.clone());
-    let router = with_request_metrics(until_stopping::<ApiError>(router, stopping.clone()), &node);
+    let router = with_error_pages(until_stopping::<ApiError>(router, stopping.clone()));
+    let router = with_request_metrics(router, &node);
     let stop = becomes_true(stopped.clone());
     let http = connections::serve_isolated(port.listener, tls.clone(), router, "/healthz", limits, stop);
     let s3 = async move {

@@ -95,9 +95,8 @@ impl IntoResponse for ApiError {
             hint: self.hint,
         };
         let mut response = (self.status, Json(&body)).into_response();
-        if self.code == ErrorCode::NoSpace && body.hint.is_none() {
-            response.extensions_mut().insert(body);
-        }
+        // Outer layers add advice to it, or show it as a page.
+        response.extensions_mut().insert(body);
         response.headers_mut().extend(self.headers);
         response
     }
@@ -105,10 +104,13 @@ impl IntoResponse for ApiError {
 
 /// Adds `advice` as the hint of a response that reports full disks and has none.
 pub(crate) fn with_space_advice(mut response: Response, advice: impl FnOnce() -> Option<String>) -> Response {
-    if let Some(mut body) = response.extensions_mut().remove::<ErrorBody>() {
+    if let Some(body) = response.extensions_mut().get_mut::<ErrorBody>()
+        && body.code == ErrorCode::NoSpace.name()
+        && body.hint.is_none()
+    {
         body.hint = advice().or_else(|| Some("`quorumfs status` shows what uses the space".to_string()));
+        *response.body_mut() = Json(&*body).into_response().into_body();
         response.headers_mut().remove(CONTENT_LENGTH);
-        *response.body_mut() = Json(body).into_response().into_body();
     }
     response
 }

@@ -156,7 +156,7 @@ pub fn push_text(out: &mut String, text: &str) {
 }
 
 /// Like [`push_text`], into a new string.
-pub(crate) fn escaped(text: &str) -> String {
+pub fn escaped(text: &str) -> String {
     let mut out = String::new();
     push_text(&mut out, text);
     out
