@@ -17,7 +17,8 @@ export async function call(method, url, options = {}) {
   const response = await fetch(url, { method, cache: 'no-store', ...options });
   if (response.ok) return response;
   const error = new ApiError(response.status, await response.json().catch(() => ({})));
-  if (error.status === 401 && error.code !== 'password_refused') onLoginNeeded();
+  // Elsewhere, a refused password is that of a proxy, which the browser adds to every request.
+  if (error.status === 401 && !(error.code === 'password_refused' && url.startsWith('/login'))) onLoginNeeded();
   throw error;
 }
 

@@ -4,6 +4,10 @@
 //! (for example, a POST of text). A browser declares the origin of such a request; other clients do not, and
 //! are not affected. The rules are those of Go's `http.CrossOriginProtection`: `Sec-Fetch-Site` if present,
 //! otherwise `Origin` compared with `Host`; GET, HEAD and OPTIONS are allowed because they change nothing.
+//!
+//! Applications that are built on a browser switch its rules off, but still declare an origin. Their
+//! requests pass if the method [`needs_preflight`], which the HTTP port never grants to a page, and the
+//! authorization layer has marked them as [`OwnCredential`].
 
 use axum::extract::Request;
 use axum::http::header::{HOST, ORIGIN};
@@ -12,11 +16,17 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 
 use super::error::ErrorCode;
+use crate::connections::is_navigation;
+
+/// The extension of a request that gains nothing from a login's cookie or from a node that is open.
+#[derive(Clone, Copy, Debug)]
+pub struct OwnCredential;
 
 /// Rejects cross-site requests whose method could change state.
 pub async fn reject_cross_site(request: Request, next: Next) -> Response {
-    let authority = request.uri().authority().map(|to| to.as_str());
-    if is_cross_site(request.method(), authority, request.headers()) {
+    let is_exempt =
+        needs_preflight(request.method()) && request.extensions().get::<OwnCredential>().is_some();
+    if !is_exempt && is_cross_site(request.method(), target_of(&request), request.headers()) {
         return ErrorCode::CrossSite
             .because("cross-site requests are not allowed with this method")
             .hint("use this node's dashboard, or a client other than a browser")
@@ -25,11 +35,29 @@ pub async fn reject_cross_site(request: Request, next: Next) -> Response {
     next.run(request).await
 }
 
-/// `target` is the host and port in the URI, which HTTP/2 sends instead of `Host`.
+/// Whether a browser asks the node before it lets the page of another site use `method`.
+pub fn needs_preflight(method: &Method) -> bool {
+    !matches!(*method, Method::GET | Method::HEAD | Method::POST)
+}
+
+/// Whether a script of the node's own pages has sent `request`.
+pub fn is_from_own_script(request: &Request) -> bool {
+    let headers = request.headers();
+    let is_declared = headers.contains_key("sec-fetch-site") || headers.contains_key(ORIGIN);
+    is_declared && !is_navigation(headers) && !is_foreign(target_of(request), headers)
+}
+
+/// Returns the host and port in the URI, which HTTP/2 sends instead of `Host`.
+fn target_of(request: &Request) -> Option<&str> {
+    request.uri().authority().map(|to| to.as_str())
+}
+
+/// Whether a page of another site has sent a request to `target` that could change state.
 pub(crate) fn is_cross_site(method: &Method, target: Option<&str>, headers: &HeaderMap) -> bool {
-    if matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS) {
-        return false;
-    }
+    !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS) && is_foreign(target, headers)
+}
+
+fn is_foreign(target: Option<&str>, headers: &HeaderMap) -> bool {
     if let Some(site) = headers.get("sec-fetch-site") {
         // "none": the user entered the URL.
         return site != "same-origin" && site != "none";

@@ -12,8 +12,6 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{AppendHeaders, IntoResponse as _, Response};
 use axum::{Json, Router};
-use headers::authorization::{Authorization, Basic};
-use headers::{Cookie, HeaderMapExt as _};
 use quorumfs_api::access::SharedPage;
 use quorumfs_api::errors;
 use quorumfs_metadata::{Link, TokenId};
@@ -36,6 +34,7 @@ use super::{blocking, parts, refusal};
 use crate::authorization::Authorizer;
 use crate::authorization::derived::ValidLink;
 use crate::authorization::passwords::Client;
+use crate::authorization::presented::{Basic, cookies};
 use crate::pages;
 
 pub(super) const PREFIX: &str = "/shared/";
@@ -92,12 +91,12 @@ impl Links {
             Client::of(&head.headers, &head.extensions),
             valid.link.password.as_deref(),
         );
-        let message = match head.headers.typed_get::<Authorization<Basic>>() {
+        let message = match Basic::of(&head.headers) {
             Some(given)
                 if self
                     .authorizer
                     .passwords
-                    .verify(client, hash, given.password())
+                    .verify(client, "", hash, &given.password)
                     .await? =>
             {
                 let secure = if self.authorizer.is_encrypted {
@@ -185,10 +184,9 @@ impl Links {
 }
 
 fn is_unlocked(head: &Parts, valid: &ValidLink) -> bool {
-    let cookies = head.headers.typed_get::<Cookie>();
-    let shown = cookies.as_ref().and_then(|cookies| cookies.get(COOKIE_NAME));
     valid.link.password.is_none()
-        || shown.is_some_and(|shown| shown.as_bytes().ct_eq(valid.unlocked.as_bytes()).into())
+        || cookies(&head.headers, COOKIE_NAME)
+            .any(|shown| shown.as_bytes().ct_eq(valid.unlocked.as_bytes()).into())
 }
 
 /// Downloads a shared file, or a shared directory as a tar archive.
@@ -225,12 +223,10 @@ fn is_unlocked(head: &Parts, valid: &ValidLink) -> bool {
 pub(super) async fn download(State(links): State<Arc<Links>>, request: Request) -> Response {
     let is_browser = is_navigation(request.headers());
     match links.serve(request).await {
-        // The recipient of a link should not have to read JSON.
-        Err(error) if is_browser && matches!(error.status.as_u16(), 403 | 404 | 410) => (
-            error.status,
-            format!("Sorry, {error}. Ask the sender for a new link.\n"),
-        )
-            .into_response(),
+        // The other hints are for those who have a token.
+        Err(error) if is_browser && matches!(error.status.as_u16(), 403 | 404 | 410) => {
+            error.hint("ask the sender for a new link").into_response()
+        }
         result => result.into_response(),
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use axum::extract::Request;
 use headers::HeaderMapExt as _;
-use headers::authorization::{Authorization, Basic};
+use headers::authorization::Authorization;
 use quorumfs_metadata::View;
 use quorumfs_metadata::people::{Password, User};
 use quorumfs_node_core::people;
@@ -19,6 +19,7 @@ use subtle::ConstantTimeEq as _;
 
 use super::freshness::REVOCATION_DELAY_MAX;
 use super::passwords::Client;
+use super::presented::Basic;
 use super::{Authorizer, mac};
 use crate::parts;
 
@@ -70,9 +71,8 @@ impl Authorizer {
     /// Returns the hash of the password of the user `name`, and a new login.
     fn hash_and_login(&self, name: &str) -> Result<Option<(String, TokenText)>, ApiError> {
         let view = self.view()?;
-        // Phones capitalize the first letter, and add a space after a suggestion.
         let people = view.people();
-        let user = people.users.get(&name.trim().to_ascii_lowercase());
+        let user = people.users.get(name);
         Ok(user.and_then(|user| Some((view.password_hash(user)?.to_string(), new_login(&view, user)?))))
     }
 
@@ -83,13 +83,18 @@ impl Authorizer {
         name: &str,
         password: &str,
     ) -> Result<TokenText, ApiError> {
+        // Phones capitalize the first letter, and add a space after a suggestion.
+        let name = &name.trim().to_ascii_lowercase();
         let mut tried = None;
         // The password may just have been chosen on another node.
         for lag_max in [REVOCATION_DELAY_MAX, Duration::ZERO] {
             self.freshness.require(&self.node, lag_max).await?;
             let (hash, login) = self.hash_and_login(name)?.unzip();
             if tried.replace(hash.clone()).as_ref() != Some(&hash)
-                && self.passwords.verify(client, hash.as_deref(), password).await?
+                && self
+                    .passwords
+                    .verify(client, name, hash.as_deref(), password)
+                    .await?
                 && let Some(login) = login
             {
                 return Ok(login);
@@ -102,16 +107,16 @@ impl Authorizer {
 
     /// Replaces a name and a password in the `Authorization` header of `request` with a login.
     pub(super) async fn exchange_password(&self, request: &mut Request) -> Result<(), ApiError> {
-        let Some(basic) = request.headers().typed_get::<Authorization<Basic>>() else {
+        let Some(basic) = Basic::of(request.headers()) else {
             return Ok(());
         };
         // A cluster without users keeps its hints about tokens.
         let has_users = || self.view().is_ok_and(|view| !view.people().users.is_empty());
-        if basic.password().is_empty() || basic.password().parse::<TokenText>().is_ok() || !has_users() {
+        if basic.password.is_empty() || basic.password.parse::<TokenText>().is_ok() || !has_users() {
             return Ok(());
         }
         let client = Client::of(request.headers(), request.extensions());
-        let login = self.log_in(client, basic.username(), basic.password()).await?;
+        let login = self.log_in(client, &basic.name, &basic.password).await?;
         let header = Authorization::bearer(&login.to_string());
         (request.headers_mut())
             .typed_insert(header.expect("a token has only letters, digits and underscores"));

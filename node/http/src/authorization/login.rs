@@ -126,8 +126,9 @@ pub(crate) async fn choose_password(
 )]
 pub(crate) async fn permission(
     State(authorizer): State<Arc<Authorizer>>,
-    headers: HeaderMap,
+    mut headers: HeaderMap,
 ) -> Result<Json<Permitted>, ApiError> {
+    authorizer.prefer_valid_cookie(&mut headers);
     let token = request_token(&headers)?.ok_or_else(|| refused("the request contains no token"))?;
     authorizer.catch_up_for(&headers).await?;
     let Admission {

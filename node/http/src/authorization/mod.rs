@@ -22,6 +22,7 @@ mod freshness;
 pub(crate) mod login;
 pub mod own_token;
 pub(crate) mod passwords;
+pub(crate) mod presented;
 pub(crate) mod requirement;
 
 use std::sync::Arc;
@@ -29,11 +30,12 @@ use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
+use axum::http::StatusCode;
+use axum::http::header::{AUTHORIZATION, COOKIE, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use axum::middleware::{Next, from_fn_with_state};
-use axum::response::Response;
-use headers::authorization::{Authorization, Basic, Bearer};
-use headers::{Cookie, HeaderMapExt as _};
+use axum::response::{IntoResponse as _, Response};
+use headers::HeaderMapExt as _;
+use headers::authorization::{Authorization, Bearer};
 use parking_lot::Mutex;
 use quorumfs_api::machines::WORKER_TOKEN;
 use quorumfs_metadata::backups::JobSettings;
@@ -52,6 +54,7 @@ use tracing::{error, warn};
 use self::freshness::{Freshness, REVOCATION_DELAY_MAX};
 use self::own_token::OwnToken;
 use self::passwords::Passwords;
+use self::presented::{Basic, cookies};
 use self::requirement::{Requirement, endpoint_of, is_for_job, is_public, requirement_of};
 use super::parts;
 use quorumfs_node_cluster::logging::RecentMessages;
@@ -61,11 +64,18 @@ use quorumfs_node_core::token_text::TokenText;
 use quorumfs_node_gateway::connections::Requester;
 use quorumfs_node_gateway::dav::is_same_name;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
+use quorumfs_node_gateway::files::origin::{OwnCredential, is_from_own_script, needs_preflight};
 use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_node_gateway::files::{Actor, MountCertificate, Reach, Rights, Unprivileged, Validity};
 
 /// The name of the cookie that stores a browser's token.
 const COOKIE_NAME: &str = "quorumfs_token";
+/// The number of such cookies in a request that are looked up.
+const COOKIES_MAX: usize = 8;
+
+/// It makes file managers prompt for a password.
+const BASIC_CHALLENGE: &str =
+    r#"Basic realm="QuorumFS: your name and password, or any name and a token", charset="UTF-8""#;
 
 /// The access that a credential grants.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -343,6 +353,30 @@ impl Authorizer {
         })
     }
 
+    /// Makes a valid cookie the only credential in `headers`, unless `Authorization` has a token. A browser
+    /// also sends the password of a proxy, and the cookies of a cluster on a parent domain.
+    fn prefer_valid_cookie(&self, headers: &mut HeaderMap) {
+        let count = cookies(headers, COOKIE_NAME).count();
+        if count == 0 || (count == 1 && !headers.contains_key(AUTHORIZATION)) {
+            return;
+        }
+        let mut others = headers.clone();
+        others.remove(COOKIE);
+        if let Ok(Some(_)) = request_token(&others) {
+            return;
+        }
+        let valid = cookies(headers, COOKIE_NAME)
+            .take(COOKIES_MAX)
+            .filter_map(|text| text.parse().ok())
+            .find(|token| self.permission(token).is_ok());
+        if let Some(token) = valid
+            && let Ok(cookie) = HeaderValue::try_from(format!("{COOKIE_NAME}={token}"))
+        {
+            headers.remove(AUTHORIZATION);
+            headers.insert(COOKIE, cookie);
+        }
+    }
+
     /// Returns the owner that the request's token names, if it has a valid one.
     fn owner(&self, headers: &HeaderMap) -> Result<Option<Owner>, ApiError> {
         let (Ok(Some(token)), Ok(view)) = (request_token(headers), self.view()) else {
@@ -494,10 +528,7 @@ const TOKEN_HINT: &str = "send Authorization: Bearer TOKEN; to get a token, run 
  admin-token in this node's data directory";
 
 fn refused(message: impl Into<String>) -> ApiError {
-    ErrorCode::TokenRefused
-        .because(message)
-        .header(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))
-        .hint(TOKEN_HINT)
+    ErrorCode::TokenRefused.because(message).hint(TOKEN_HINT)
 }
 
 /// Wraps `router` in the authorization check, and adds `/login` unless the node runs with `--open`.
@@ -505,22 +536,41 @@ pub fn protected(mut router: Router, authorizer: Arc<Authorizer>) -> Router {
     if authorizer.own.is_some() {
         router = router.merge(login::routes(authorizer.clone()));
     }
-    router.layer(from_fn_with_state(authorizer, check))
+    router.layer(from_fn_with_state(authorizer, respond))
 }
 
-async fn check(
-    State(authorizer): State<Arc<Authorizer>>,
-    mut request: Request,
-    next: Next,
-) -> Result<Response, ApiError> {
+/// Runs `request` if it passes [`check`], and gives every 401 a challenge.
+async fn respond(State(authorizer): State<Arc<Authorizer>>, request: Request, next: Next) -> Response {
+    // Basic would put the browser's prompt over the node's pages, which have their own.
+    let challenge = if endpoint_of(request.uri()) == "dav" && !is_from_own_script(&request) {
+        BASIC_CHALLENGE
+    } else {
+        "Bearer"
+    };
+    let mut response = check(authorizer, request, next).await.into_response();
+    if response.status() == StatusCode::UNAUTHORIZED {
+        let headers = response.headers_mut();
+        headers
+            .entry(WWW_AUTHENTICATE)
+            .or_insert(HeaderValue::from_static(challenge));
+    }
+    response
+}
+
+async fn check(authorizer: Arc<Authorizer>, mut request: Request, next: Next) -> Result<Response, ApiError> {
+    if needs_preflight(request.method())
+        && cookies(request.headers(), COOKIE_NAME).next().is_none()
+        && !authorizer.is_open()
+    {
+        request.extensions_mut().insert(OwnCredential);
+    }
     if is_public(endpoint_of(request.uri())) {
         return Ok(next.run(request).await);
     }
+    authorizer.prefer_valid_cookie(request.headers_mut());
     if request.headers().contains_key(AUTHORIZATION) && depends_on_token(&authorizer, &request) {
         if accepted_role(&request).is_none() && !authorizer.is_open() {
-            let challenge = challenge_for(&request);
-            let exchanged = authorizer.exchange_password(&mut request).await;
-            exchanged.map_err(|error| error.header(WWW_AUTHENTICATE, challenge))?;
+            authorizer.exchange_password(&mut request).await?;
         }
         authorizer.catch_up_for(request.headers()).await?;
     }
@@ -569,7 +619,6 @@ async fn check(
         }
         return Err(ErrorCode::TokenRequired
             .because("this request requires a token")
-            .header(WWW_AUTHENTICATE, challenge_for(&request))
             .hint(TOKEN_HINT));
     };
     let Admission {
@@ -595,15 +644,6 @@ async fn check(
     }
     request.extensions_mut().insert(rights);
     Ok(next.run(request).await)
-}
-
-/// A Basic challenge makes file managers prompt for a password. Elsewhere it would cause the browser's
-/// prompt, and the dashboard has its own.
-fn challenge_for(request: &Request) -> HeaderValue {
-    HeaderValue::from_static(match request.uri().path().starts_with("/dav") {
-        true => r#"Basic realm="QuorumFS: your name and password, or any name and a token", charset="UTF-8""#,
-        false => "Bearer",
-    })
 }
 
 /// Returns the role in the connection's certificate, if it has one that is still accepted.
@@ -658,15 +698,14 @@ pub(crate) fn scope_name(scope: TokenScope) -> &'static str {
 /// well-formed token.
 fn request_token(headers: &HeaderMap) -> Result<Option<TokenText>, ApiError> {
     let bearer = headers.typed_get::<Authorization<Bearer>>();
-    let basic = headers.typed_get::<Authorization<Basic>>();
-    let cookie = headers.typed_get::<Cookie>();
+    let basic = Basic::of(headers);
     let shown: Vec<&str> = [
         bearer.as_ref().map(|shown| shown.token()),
-        basic.as_ref().map(|shown| shown.password()),
-        cookie.as_ref().and_then(|cookie| cookie.get(COOKIE_NAME)),
+        basic.as_ref().map(|shown| shown.password.as_str()),
     ]
     .into_iter()
     .flatten()
+    .chain(cookies(headers, COOKIE_NAME))
     .filter(|text| !text.is_empty())
     .collect();
     let token = shown.iter().find_map(|text| text.parse().ok());

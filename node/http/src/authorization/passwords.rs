@@ -5,6 +5,7 @@
 //! - A wrong password delays only the next attempts from the same client, so nobody can lock a user out from
 //!   elsewhere.
 //! - No guess is answered faster than by a hash. A client that guesses wrong loses its cached result.
+//! - A wrong password that its client repeats is no new guess: it waits for nobody, and delays nobody.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -25,6 +26,8 @@ use quorumfs_proto::Sha256;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::{OwnedMutexGuard, Semaphore, oneshot};
 use tokio::time::sleep;
+
+use super::presented::from_latin_1;
 
 const CHARACTERS_MIN: usize = 8;
 const BYTES_MAX: usize = 256;
@@ -84,6 +87,8 @@ pub(crate) struct Passwords {
     queues: Mutex<HashMap<Queue, Weak<tokio::sync::Mutex<()>>>>,
     /// By client and hash: a digest of the correct password, and when it was verified.
     verified: Cache<(Client, String), (Sha256, Instant)>,
+    /// The digests of the wrong attempts of each client. They cover the hash, so they never become right.
+    refused: Cache<(Client, Sha256), ()>,
 }
 
 impl Default for Passwords {
@@ -92,6 +97,7 @@ impl Default for Passwords {
             hashes: Arc::new(Semaphore::new(HASHES_MAX)),
             queues: Mutex::default(),
             verified: Cache::new(CACHED_MAX),
+            refused: Cache::new(CACHED_MAX),
         }
     }
 }
@@ -101,6 +107,22 @@ fn normalized(password: &str) -> String {
     ComposingNormalizerBorrowed::new_nfc()
         .normalize(password)
         .into_owned()
+}
+
+/// Removes the white space that a file, a paste or a phone's keyboard adds.
+fn trimmed(password: &str) -> &str {
+    password.trim_matches(|character: char| character.is_whitespace() || character == '\u{feff}')
+}
+
+/// Returns the passwords that `sent` may stand for. Up to 0.6.0, passwords were stored untrimmed. A few texts
+/// in ISO 8859-1, such as `ß§`, are also valid UTF-8.
+fn readings(sent: &str) -> Vec<String> {
+    let mut readings = vec![normalized(trimmed(sent)), normalized(sent)];
+    readings.dedup();
+    if !sent.is_ascii() {
+        readings.push(normalized(trimmed(&from_latin_1(sent.as_bytes()))));
+    }
+    readings
 }
 
 fn new_hash(password: &str) -> String {
@@ -142,7 +164,7 @@ impl Passwords {
 
     /// Returns the hash of a new `password`, which must not match the `earlier` hash.
     pub(crate) async fn hash(&self, password: &str, earlier: Option<String>) -> Result<String, ApiError> {
-        let password = normalized(password);
+        let password = normalized(trimmed(password));
         if password.chars().count() < CHARACTERS_MIN || password.len() > BYTES_MAX {
             return Err(ErrorCode::InvalidPassword.because(format!(
                 "a password must have at least {CHARACTERS_MIN} characters, and at most {BYTES_MAX} bytes"
@@ -156,33 +178,40 @@ impl Passwords {
         hashing.await?.ok_or_else(repeated)
     }
 
-    /// Whether `password` matches `hash`. Fails with 429 if the client has too many attempts waiting.
+    /// Whether `password` matches `hash`, which is that of the user `name` or of a link. Fails with 429 if
+    /// the client has too many attempts waiting.
     pub(crate) async fn verify(
         self: &Arc<Self>,
         client: Client,
+        name: &str,
         hash: Option<&str>,
         password: &str,
     ) -> Result<bool, ApiError> {
-        let (hash, password) = (hash.unwrap_or_default().to_string(), normalized(password));
-        let digest = Sha256::of([hash.as_str(), &password].concat().as_bytes());
+        let hash = hash.unwrap_or_default().to_string();
+        // Without the name, a wrong password would count as repeated for all users who do not exist.
+        let digest = Sha256::of(format!("{name:?}{hash}:{password}").as_bytes());
         let key = (client, hash.clone());
-        if self.is_verified(&key, digest) {
-            return Ok(true);
+        if let Some(is_correct) = self.recall(&key, digest) {
+            return Ok(is_correct);
         }
         let turn = tokio::time::timeout(WAIT_MAX, self.turn(Queue::Client(client))).await;
         let turn = turn.map_err(|_| too_many_attempts())?;
-        if self.is_verified(&key, digest) {
-            return Ok(true);
+        if let Some(is_correct) = self.recall(&key, digest) {
+            return Ok(is_correct);
         }
         let shared = tokio::time::timeout(WAIT_MAX, self.turn(Queue::Address(client.address))).await;
         let shared = shared.map_err(|_| too_many_attempts())?;
         let passwords = self.clone();
+        let readings = readings(password);
         // This is a task, so that a client cannot skip its pause by disconnecting.
         let attempt = quorumfs_runtime::spawn(async move {
-            let is_correct = passwords.compute(move || matches(&hash, &password)).await?;
+            let is_correct = passwords
+                .compute(move || readings.iter().any(|password| matches(&hash, password)))
+                .await?;
             if is_correct {
                 passwords.verified.insert(key, (digest, Instant::now()));
             } else {
+                passwords.refused.insert((client, digest), ());
                 sleep(ADDRESS_PAUSE).await;
                 drop(shared);
                 sleep(CLIENT_PAUSE - ADDRESS_PAUSE).await;
@@ -195,14 +224,18 @@ impl Passwords {
             .map_err(|error| ApiError::internal(error.to_string()))?
     }
 
-    fn is_verified(&self, key: &(Client, String), digest: Sha256) -> bool {
+    /// Returns the earlier result of the attempt with `digest`, or `None` if it is a new guess.
+    fn recall(&self, key: &(Client, String), digest: Sha256) -> Option<bool> {
+        if self.refused.get(&(key.0, digest)).is_some() {
+            return Some(false);
+        }
         let is_same =
             |(known, at): (Sha256, Instant)| at.elapsed() < CACHE_TIME && known.0.ct_eq(&digest.0).into();
         let is_verified = self.verified.get(key).is_some_and(is_same);
         if !is_verified {
             self.verified.remove(key);
         }
-        is_verified
+        is_verified.then_some(true)
     }
 
     async fn turn(&self, queue: Queue) -> OwnedMutexGuard<()> {
@@ -248,7 +281,7 @@ mod tests {
         passwords.hash("short", None).await.unwrap_err();
         let verify = async |host, password| {
             passwords
-                .verify(client(host), Some(&hash), password)
+                .verify(client(host), "anna", Some(&hash), password)
                 .await
                 .unwrap()
         };
@@ -263,6 +296,46 @@ mod tests {
         let began = Instant::now();
         drop(guesser);
         assert!(!guess.await && began.elapsed() >= CLIENT_PAUSE);
-        assert!(!passwords.verify(client(3), None, "").await.unwrap());
+        assert!(!passwords.verify(client(3), "", None, "").await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn a_repeated_wrong_password_is_no_new_guess() {
+        let passwords = Arc::new(Passwords::default());
+        let hash = new_hash("the new one");
+        let verify = |name, hash, password| passwords.verify(client(1), name, hash, password);
+        assert!(!verify("anna", Some(&hash), "the old one").await.unwrap());
+        assert!(!verify("nobody", None, "the old one").await.unwrap());
+        assert!(verify("anna", Some(&hash), "the new one").await.unwrap());
+
+        let _queue = passwords.turn(Queue::Client(client(1))).await;
+        for (name, hash, password, known) in [
+            ("anna", Some(hash.as_str()), "the old one", Some(false)),
+            ("anna", Some(&hash), "the new one", Some(true)),
+            ("nobody", None, "the old one", Some(false)),
+            ("nobody else", None, "the old one", None),
+            ("anna", Some("a later hash"), "the old one", None),
+        ] {
+            let result = futures::FutureExt::now_or_never(verify(name, hash, password));
+            assert_eq!(result.map(Result::unwrap), known, "{name}: {password}");
+        }
+    }
+
+    #[tokio::test]
+    async fn passwords_match_however_they_were_pasted_or_encoded() {
+        let passwords = Arc::new(Passwords::default());
+        passwords.hash("  seven.. ", None).await.unwrap_err();
+        let hash = passwords.hash("\u{feff}Gruß§ 2027 \r", None).await.unwrap();
+        let earlier = new_hash("stored with a space ");
+        let in_latin_1 = str::from_utf8(b"Gru\xdf\xa7 2027").unwrap();
+        for (hash, sent) in [
+            (&hash, "Gruß§ 2027"),
+            (&hash, "Gruß§ 2027 "),
+            (&hash, in_latin_1),
+            (&earlier, "stored with a space "),
+        ] {
+            let result = passwords.verify(client(1), "", Some(hash), sent).await;
+            assert!(result.unwrap(), "{sent:?}");
+        }
     }
 }
