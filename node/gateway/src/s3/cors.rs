@@ -14,6 +14,7 @@ use super::request::S3Request;
 use super::syntax::cors::{Cors, CrossOrigin, ROOT};
 use super::syntax::error::{Code, S3Error};
 use super::syntax::head::{Head, text};
+use super::syntax::key::without_alias;
 use super::{public, stored};
 use crate::files::access::{Access, Caller};
 
@@ -101,7 +102,7 @@ pub(super) async fn preflight(caller: Caller, options: &S3Options, head: &Head) 
                     .await?
                     .path_of(bucket),
             ],
-            (Some(bucket), None) => credentials.buckets_named(bucket).await?,
+            (Some(bucket), None) => credentials.buckets_named(&without_alias(bucket)).await?,
         };
         for path in paths {
             if let Some(headers) = permit(caller.clone(), &path, request).await? {

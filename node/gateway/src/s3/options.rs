@@ -6,6 +6,7 @@ use futures::future::BoxFuture;
 use quorumfs_proto::{InodeNumber, Name};
 
 use super::syntax::error::S3Error;
+use super::syntax::key::without_alias;
 use crate::files::Rights;
 use crate::files::error::ApiError;
 
@@ -75,8 +76,9 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Returns the path of the holder's bucket with this name.
+    /// Returns the path of the holder's bucket with this name or alias.
     pub(super) fn path_of(&self, bucket: &Name) -> Vec<Name> {
+        let bucket = &without_alias(bucket);
         let folders = self.rights.folders().unwrap_or_default();
         match folders.iter().find(|path| path.last() == Some(bucket)) {
             Some(path) => path.clone(),

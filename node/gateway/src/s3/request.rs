@@ -41,6 +41,8 @@ pub(super) struct S3Request {
     pub(super) host: String,
     pub(super) headers: HeaderMap,
     pub(super) parameters: Parameters,
+    /// The name of the bucket in the URL, which may be an alias.
+    pub(super) bucket: String,
     /// The path of the bucket from the root. Buckets are in the caller's directory.
     pub(super) bucket_path: Vec<Name>,
     pub(super) object: Option<Object>,
@@ -84,9 +86,7 @@ impl Object {
 impl S3Request {
     /// Returns the name of the bucket.
     pub(super) fn bucket(&self) -> &str {
-        let name = self.bucket_path[self.access.caller.rights.home.len()..].last();
-        name.and_then(|name| str::from_utf8(name.as_bytes()).ok())
-            .unwrap_or_default()
+        &self.bucket
     }
 
     /// Returns the object that the URL names.

@@ -21,7 +21,7 @@ use axum::response::Response;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quorumfs_proto::{InodeNumber, Timestamp};
+use quorumfs_proto::{InodeNumber, Name, Timestamp};
 
 use super::options::{Identity, Intent, S3Options};
 use super::request::{Object, Payload, S3Request};
@@ -218,6 +218,7 @@ impl Exchange {
             chain,
             visited,
         } = client;
+        let bucket = head.address.bucket().map(Name::to_string).unwrap_or_default();
         let (bucket_path, key) = match head.address {
             Address::Service => (identity.rights.home.to_vec(), None),
             Address::Bucket(bucket) => (identity.path_of(&bucket), None),
@@ -257,6 +258,7 @@ impl Exchange {
             host: head.host,
             headers: head.headers,
             parameters: head.parameters,
+            bucket,
             bucket_path,
             object,
             copy_source,

@@ -20,6 +20,7 @@ use quorumfs_api::identities::ContactKeyRequest;
 use quorumfs_metadata::people::{Holding, People};
 use quorumfs_metadata::{ClusterKey, MountToken, Token, TokenId, TokenScope, View};
 use quorumfs_node_gateway::rest::list::no_directory;
+use quorumfs_node_gateway::s3::syntax::key::alias_of;
 use quorumfs_proto::scope::{self, Owner};
 use quorumfs_proto::{FsError, InodeNumber, Name, Sha256, Timestamp};
 use quorumfs_runtime::mount_string::MountString;
@@ -184,8 +185,12 @@ pub(super) async fn create_token(
         return store_token(node, services, text, request).await;
     };
     let (id, parts) = (text.id, parts(node)?);
-    let (account, holding) = fit_to_user(&confirmed_view(parts).await?.people(), &name, &mut request)?;
+    let people = confirmed_view(parts).await?.people();
+    let (account, holding) = fit_to_user(&people, &name, &mut request)?;
     let mut created = store_token(node, services, text, request).await?;
+    if created.s3.is_some() && created.view.directory.is_empty() {
+        created.warning = alias_advice(&people, &name);
+    }
     let given = people::update(&parts.context, &|people| {
         rules::give_token(people, account, id, &holding)
     })
@@ -196,6 +201,14 @@ pub(super) async fn create_token(
     }
     created.view.user = Some(name);
     given.map(|()| created)
+}
+
+/// Names the aliases of those buckets of the user `name` that need one.
+fn alias_advice(people: &People, name: &str) -> Option<String> {
+    let folders = people.folders(people.users.get(name)?);
+    let aliases: Vec<_> = folders.filter_map(|(_, path)| alias_of(path.last()?)).collect();
+    let advice = "where a client rejects the name of a bucket as too short, use";
+    (!aliases.is_empty()).then(|| format!("{advice} {}", aliases.join(" or ")))
 }
 
 /// Gives `request` the owner and the directory of a token of the user `name`. Returns the user's account, and

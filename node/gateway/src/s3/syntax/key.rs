@@ -56,6 +56,11 @@ impl Key {
     }
 }
 
+/// The length of the shortest bucket name that every client accepts.
+const BUCKET_BYTES_MIN: usize = 3;
+/// AWS reserves this suffix for aliases, so no application gives it to a bucket.
+const ALIAS_SUFFIX: &str = "-s3alias";
+
 fn component(text: &str) -> Result<Name, S3Error> {
     Name::new(text.to_string()).map_err(|_| {
         let (code, rule) = match text {
@@ -86,6 +91,22 @@ pub fn bucket_name(name: &[u8]) -> Result<Name, S3Error> {
     })
 }
 
+/// Returns the second name of a bucket whose own is too short for clients such as restic and mc.
+///
+/// Listings omit it, because a sync of all buckets would take it for a surplus one, and empty it.
+pub fn alias_of(bucket: &Name) -> Option<String> {
+    (bucket.as_bytes().len() < BUCKET_BYTES_MIN).then(|| format!("{bucket}{ALIAS_SUFFIX}"))
+}
+
+/// Reverses [`alias_of`]. Any other name stands for itself.
+pub fn without_alias(name: &Name) -> Name {
+    let stem = name.as_bytes().strip_suffix(ALIAS_SUFFIX.as_bytes());
+    let short = stem.filter(|stem| stem.len() < BUCKET_BYTES_MIN);
+    short
+        .and_then(|short| bucket_name(short).ok())
+        .unwrap_or_else(|| name.clone())
+}
+
 /// Checks that every client can address a bucket with this name, also as part of a host name.
 pub fn check_new_bucket(name: &Name) -> Result<(), S3Error> {
     let name = name.to_string();
@@ -93,7 +114,7 @@ pub fn check_new_bucket(name: &Name) -> Result<(), S3Error> {
         let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
         !label.is_empty() && label.trim_matches('-') == label && label.bytes().all(is_allowed)
     };
-    if (3..=63).contains(&name.len())
+    if (BUCKET_BYTES_MIN..=63).contains(&name.len())
         && name.split('.').all(is_label)
         && name.parse::<std::net::Ipv4Addr>().is_err()
     {
