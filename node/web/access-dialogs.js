@@ -34,7 +34,7 @@ export function Section({ title, list, empty, head, row, children }) {
 export function SetQuota({ quota, quotas, onDone, onClose }) {
   const [edits, setEdits] = useState({ path: quota?.path ?? decoded(permitted.home) });
   const edit = (/** @type {{ target: HTMLInputElement }} */ { target }) => setEdits({ ...edits, [target.name]: target.value });
-  const names = edits.path.split('/').filter(Boolean), path = names.join('/'), isOwn = (/** @type {Quota} */ one) => one.path === path;
+  const names = (quota ? edits.path : edits.path.trim()).split('/').filter(Boolean), path = names.join('/'), isOwn = (/** @type {Quota} */ one) => one.path === path;
   const shown = quotas.find(isOwn);
   const save = async (/** @type {FormData} */ form) => {
     // The browser would resolve dots, and send the request elsewhere.
@@ -106,9 +106,9 @@ export function NewToken(callbacks) {
 /** @param {Callbacks} callbacks */
 export function NewOwnToken(callbacks) {
   const create = async (/** @type {FormData} */ form) => {
-    const { token, s3 } = await post('/tokens', { ...tokenIn(form, false), s3: form.has('s3') });
+    const { token, s3, warning } = await post('/tokens', { ...tokenIn(form, false), s3: form.has('s3') });
     const shown = (/** @type {string} */ label, /** @type {string} */ value) => html`<${Field} label=${label} readonly value=${value} onFocus=${selectAll} />`;
-    return { value: token, warning: null, advice: s3 && [shown('S3 endpoint', s3.endpoint ?? 'off on this node'), shown('Access key', s3.access_key_id), shown('Secret key', s3.secret_access_key)] };
+    return { value: token, warning, advice: s3 && [shown('S3 endpoint', s3.endpoint ?? 'off on this node'), shown('Access key', s3.access_key_id), shown('Secret key', s3.secret_access_key)] };
   };
   return html`<${Issue} title="New token" label="Token" create=${create} ...${callbacks}>
     <p>A token lets a program act as you, without your password.</p>

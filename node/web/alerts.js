@@ -17,7 +17,7 @@ export function Alerts() {
   const open = dialog => { setNote(''); setAsks(dialog); };
   const close = () => setAsks('');
   /** @param {FormData} form */
-  const save = async form => setNote(accepted(await (await call('PUT', '/webhook', { body: JSON.stringify({ url: form.get('url') }) })).json()));
+  const save = async form => setNote(accepted(await (await call('PUT', '/webhook', { body: JSON.stringify({ url: String(form.get('url')).trim() }) })).json()));
   const test = () => post('/webhook/test').then(accepted, explained).then(setNote);
   return html`<section><h2>Alerts</h2>
     <p>${webhook.host ? `All nodes report problems to ${webhook.host}.` : 'The cluster has no webhook to which it reports problems.'}

@@ -49,21 +49,30 @@ function useEach(entries, onChanged) {
   return [each, done.size > 0 && html`<p role="status"><progress value=${done.size} max=${entries.length}></progress> ${number(done.size)} of ${number(entries.length)} done</p>`];
 }
 
+/** Returns the name that was entered, without the spaces that a paste or a phone adds. */
+function nameIn(form) {
+  const name = form.get('name').trim();
+  if (['', '.', '..'].includes(name)) throw new ApiError(400, { message: 'enter a name other than . or ..' });
+  return name;
+}
+
 export function NewFolder({ onChanged, onClose }) {
   const make = async form => {
+    const name = nameIn(form);
     try {
-      await call('MKCOL', `/dav/${currentView().folder}${encodeURIComponent(form.get('name'))}/`);
-    } catch (error) { throw error.status === 405 ? taken(form.get('name')) : error; }
-    onChanged(`${form.get('name')} was created.`);
+      await call('MKCOL', `/dav/${currentView().folder}${encodeURIComponent(name)}/`);
+    } catch (error) { throw error.status === 405 ? taken(name) : error; }
+    onChanged(`${name} was created.`);
   };
   return html`<${FormDialog} title="New folder" verb="Create" action=${make} onClose=${onClose}><${NameField} label="Name" /></${FormDialog}>`;
 }
 
 export function Rename({ entries: [entry], onChanged, onClose }) {
   const rename = async form => {
-    if (form.get('name') === entry.name) return;
-    await transfer('MOVE', entry, parentOf(entry.url) + encodeURIComponent(form.get('name')));
-    onChanged(`${entry.name} was renamed to ${form.get('name')}.`);
+    const name = nameIn(form);
+    if (name === entry.name || form.get('name') === entry.name) return;
+    await transfer('MOVE', entry, parentOf(entry.url) + encodeURIComponent(name));
+    onChanged(`${entry.name} was renamed to ${name}.`);
   };
   return html`<${FormDialog} title=${`Rename ${entry.name}`} verb="Rename" action=${rename} onClose=${onClose}><${NameField} label="New name" value=${entry.name} /></${FormDialog}>`;
 }

@@ -153,7 +153,7 @@ const FILE_STATES = {
 function VerifyFile({ nodes, onClose }) {
   const [result, setResult] = useState(null);
   const verify = async form => {
-    setResult(await post('/repair/verify', { file_path: form.get('path') }));
+    setResult(await post('/repair/verify', { file_path: form.get('path').trim() }));
     return true;
   };
   if (!result) return html`<${FormDialog} title="Verify a file" verb="Verify" action=${verify} onClose=${onClose}>

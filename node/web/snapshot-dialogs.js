@@ -25,7 +25,7 @@ export const put = (/** @type {string} */ url, /** @type {object} */ body) => ca
  * @param {FormData} form
  */
 function pathIn(form) {
-  const names = String(form.get('path')).split('/').filter(Boolean);
+  const names = String(form.get('path')).trim().split('/').filter(Boolean);
   if (!names.length || names.some(name => name === '.' || name === '..')) {
     throw new ApiError(400, { message: 'enter a path below the root, without . or ..' });
   }

@@ -183,7 +183,7 @@ impl Http {
         let known = Method::from_bytes(method.as_bytes()).expect("a method");
         let mut request = self.request(known, path).body(body.to_vec());
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            request = request.header(*name, value.as_bytes());
         }
         Self::send(request).map_err(|e| format!("{method} {path}: {e:?}"))
     }
@@ -230,7 +230,7 @@ impl Http {
     pub fn post_with(&self, path: &str, headers: &[(&str, &str)], body: impl Into<Vec<u8>>) -> Reply {
         let mut request = self.request(Method::POST, path).body(body.into());
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            request = request.header(*name, value.as_bytes());
         }
         Self::send(request).unwrap_or_else(|e| panic!("POST {path}: {e}"))
     }

@@ -1,6 +1,7 @@
 //! Users and groups: their passwords, their reach, and the end of their access.
 
 mod clients;
+mod everyday;
 mod guests;
 mod studio;
 

@@ -376,7 +376,7 @@ fn mount(node: &Node, name: &str, wanted: &InviteArgs, mut form: Form) -> anyhow
         (Err(error), Some(directory))
             if scope == Scope::Write && wanted.user.is_none() && has_error_code(&error, "not_found") =>
         {
-            make_directory(node, directory.trim_matches('/'), wanted.owner.as_deref())?;
+            make_directory(node, directory.trim().trim_matches('/'), wanted.owner.as_deref())?;
             invite()
         }
         (made, _) => made,

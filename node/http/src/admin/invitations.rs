@@ -142,7 +142,11 @@ async fn create(
     taken.extend(members.iter().map(|member| member.id.slot));
     let is_worker = request.volumes.is_some();
     let token = match (request.mount, request.volumes) {
-        (mount, None) => mount.map(|token| TokenRequest { mount: true, ..token }),
+        (mount, None) => mount.map(|token| TokenRequest {
+            mount: true,
+            directory: super::tokens::typed(token.directory),
+            ..token
+        }),
         (Some(_), Some(_)) => return Err(invalid(ONE_KIND)),
         (None, Some(name)) => Some(TokenRequest::admin(format!("{WORKER_TOKEN}{name}"))),
     };

@@ -149,6 +149,7 @@ async fn create(
     body: RequestBody,
 ) -> Result<(StatusCode, Json<NewToken>), ApiError> {
     let mut request: TokenRequest = json_body(body, r#"{"name": "backup", "scope": "read"}"#)?;
+    request.directory = typed(request.directory);
     if let Some(Extension(Person {
         name, has_password, ..
     })) = &person
@@ -348,6 +349,11 @@ async fn store_token(
     })
 }
 
+/// Removes the white space that a form or a paste has left around a path. A final slash keeps that of a name.
+pub(super) fn typed(path: Option<String>) -> Option<String> {
+    path.map(|path| path.trim().to_string())
+}
+
 /// Parses a path with or without slashes around it.
 pub(super) fn directory(path: &str) -> Result<Vec<Name>, ApiError> {
     match path.trim_matches('/') {
@@ -465,7 +471,7 @@ async fn grant(
     Extension(gateway): Extension<Gateway>,
     Path((id, name)): Path<(String, String)>,
 ) -> Result<StatusCode, ApiError> {
-    let [name] = &directory(&name)?[..] else {
+    let [name] = &directory(name.trim())?[..] else {
         return Err(ErrorCode::InvalidPath
             .because("only a directory at the top level can be granted")
             .hint("for any other, create a token with --directory"));

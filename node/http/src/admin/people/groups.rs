@@ -18,7 +18,7 @@ use utoipa_axum::routes;
 
 use super::{begin_addition, end_links_beyond_reach, id_or_new};
 use crate::admin::leader::confirmed_view;
-use crate::admin::tokens::directory;
+use crate::admin::tokens::{directory, typed};
 use crate::admin::{RequestBody, Routes, parts};
 use crate::people::{group_view, saved};
 
@@ -65,7 +65,7 @@ async fn add(
     let (people, _turn) = begin_addition(parts).await?;
     let group = Group {
         gid: id_or_new(parts, request.gid).await?,
-        directory: request.directory.as_deref().map(directory).transpose()?,
+        directory: typed(request.directory).as_deref().map(directory).transpose()?,
     };
     let name = &request.name;
     rules::add_group(&mut People::clone(&people), name, &group)?;
