@@ -134,6 +134,9 @@ install_tools() {
     # The package starts a web server, but the tests run their own.
     systemctl disable --now nginx >/dev/null 2>&1 || true
   fi
+  install_missing wget:wget javac:default-jdk-headless
+  { [ -e /usr/share/java/okhttp.jar ] && /usr/bin/python3 -c 'import requests'; } 2>/dev/null ||
+    step "installing OkHttp and requests" apt_install libokhttp-java python3-requests
   # Other packages create this file's directory too.
   [ -e /usr/share/debhelper/autoscripts/postinst-systemd-enable ] || ! command -v apt-get >/dev/null ||
     step "installing libdebhelper-perl" apt_install libdebhelper-perl

@@ -112,6 +112,7 @@ mod http {
     mod browsers;
     mod everyday;
     mod openapi;
+    mod refusals;
     mod rest;
     mod webdav;
 }

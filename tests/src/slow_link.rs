@@ -93,12 +93,19 @@ fn relay(client: TcpStream, target: &str, uplink: Arc<Uplink>) -> io::Result<()>
 
 fn forward(mut from: TcpStream, mut to: TcpStream, delay: impl Fn(usize)) {
     let mut packet = [0; PACKET_BYTES];
-    while let Ok(bytes @ 1..) = from.read(&mut packet) {
-        delay(bytes);
-        if to.write_all(&packet[..bytes]).is_err() {
-            break;
+    let ended = loop {
+        match from.read(&mut packet) {
+            // The other direction may still be in use.
+            Ok(0) => break Shutdown::Write,
+            Ok(bytes) => {
+                delay(bytes);
+                if to.write_all(&packet[..bytes]).is_err() {
+                    break Shutdown::Both;
+                }
+            }
+            Err(_) => break Shutdown::Both,
         }
-    }
+    };
     // The other side may have closed the connection already.
-    let _ = to.shutdown(Shutdown::Both);
+    let _ = to.shutdown(ended);
 }

@@ -25,7 +25,7 @@ for name in first second; do
 done
 cp first.pem fullchain.pem; cp first.key privkey.pem"#;
 
-fn run(sandbox: &Sandbox, script: &str) -> String {
+pub(super) fn run(sandbox: &Sandbox, script: &str) -> String {
     let output = shell(&format!(
         r#"cd '{}'; export no_proxy='*' PATH="$(dirname '{}'):$PATH"
         {FAILS}
@@ -67,7 +67,12 @@ fn administer(sandbox: &Sandbox, cluster: &Cluster<'_>, script: &str) -> String 
 }
 
 /// Starts nginx with the manual's recipe.
-fn start_proxy(sandbox: &Sandbox, mut nginx: Command, address: &str, nodes: [&str; 3]) -> ManagedProcess {
+pub(super) fn start_proxy(
+    sandbox: &Sandbox,
+    mut nginx: Command,
+    address: &str,
+    nodes: [&str; 3],
+) -> ManagedProcess {
     let here = sandbox.folder().display().to_string();
     let server = proxy_recipe()
         .replace("listen 443", &format!("listen {address}"))
