@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use redb::StorageBackend;
@@ -20,6 +21,8 @@ use super::{BlockFile, Kind, kind_of};
 pub struct UnchangedFile {
     source: Source,
     changes: Mutex<Changes>,
+    /// The bytes of further blocks that may be written.
+    left_bytes: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
@@ -52,7 +55,14 @@ impl UnchangedFile {
         Ok(UnchangedFile {
             source,
             changes: Mutex::new(Changes { length, blocks }),
+            left_bytes: Arc::new(AtomicU64::new(u64::MAX)),
         })
+    }
+
+    /// Deducts each block that is written for the first time from `left_bytes`, and fails like a full disk
+    /// once they are used up.
+    pub fn limited_to(self, left_bytes: Arc<AtomicU64>) -> UnchangedFile {
+        UnchangedFile { left_bytes, ..self }
     }
 
     /// Returns the block that begins at `offset`.
@@ -108,7 +118,13 @@ impl StorageBackend for UnchangedFile {
                 _ => self.block(at)?,
             };
             io::Read::read_exact(&mut data, &mut block[range])?;
-            self.changes.lock().blocks.insert(at, block);
+            let mut changes = self.changes.lock();
+            if !changes.blocks.contains_key(&at) {
+                let left_bytes = self.left_bytes.load(Ordering::Relaxed).checked_sub(BLOCK_BYTES);
+                let left_bytes = left_bytes.ok_or(io::Error::from(io::ErrorKind::StorageFull))?;
+                self.left_bytes.store(left_bytes, Ordering::Relaxed);
+            }
+            changes.blocks.insert(at, block);
         }
         Ok(())
     }

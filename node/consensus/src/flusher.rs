@@ -3,7 +3,8 @@
 //!
 //! A flush starts when the overlay is half full, when a change has waited for a few seconds, or when a
 //! snapshot is needed. On a nearly full disk it starts earlier, and applying waits for it: an overlay that
-//! has outgrown the free space cannot be flushed at all.
+//! has outgrown the free space cannot be flushed at all. If a flush does not fit nevertheless, applying goes
+//! on in memory, and each further attempt includes the new entries, whose deletions may make it fit.
 //!
 //! **On a full disk**, neither applying nor flushing waits for space for inline chunks, because the deletes
 //! that would free space come later in the log. A chunk that does not fit into the chunk store is recorded in
@@ -37,15 +38,17 @@ use super::fatal::{FatalError, FatalSignal};
 use super::log::LogStore;
 use super::types::inline_chunks;
 use super::unstored::Unstored;
-use quorumfs_blocks::disk::within_quota;
+use quorumfs_blocks::disk::{Disk, within_quota};
 use quorumfs_content::{ContentError, ContentStore};
 use quorumfs_metadata::{MetadataStore, Position, StorageFault};
 
 /// Interval at which the thread checks whether a flush is due, while there is anything to flush.
 const TICK: Duration = Duration::from_millis(250);
-/// While the disk is full, the overlay may grow to this many times its bound: the deletes that free space
-/// must be applied.
-const FULL_DISK_OVERLAYS: u64 = 4;
+/// While the disk is full, both overlays together may grow to this many times the bound of one: the deletes
+/// that free space must be applied.
+const FULL_DISK_OVERLAYS: u64 = 8;
+/// After an attempt that found no space, the thread rests this many times as long as that took.
+const REST_PER_ATTEMPT: u32 = 3;
 /// The free space must hold the pages of this many overlays: the frozen one, the active one, and the last
 /// entry of each.
 const OVERLAYS_IN_FREE_SPACE: u64 = 4;
@@ -137,6 +140,10 @@ impl Flusher {
             done: Condvar::new(),
             thread: Mutex::new(None),
         });
+        // The log is replayed before the maintenance reports the free space.
+        if let Ok(space) = Disk::of(directory).and_then(|disk| disk.space()) {
+            flusher.set_free_bytes(space.available_bytes);
+        }
         let this = flusher.clone();
         let thread = std::thread::Builder::new()
             .name("flusher".to_string())
@@ -241,6 +248,7 @@ impl Flusher {
             if !(self.work.lock().wanted || aged || large) {
                 continue;
             }
+            let began = Instant::now();
             let result = self.flush();
             self.work.lock().wanted = false;
             self.done.notify_all();
@@ -250,7 +258,11 @@ impl Flusher {
                 // and exits.
                 Err(FlushError::Fatal(_)) => return,
                 // `flush` has logged the error. Wait before the next attempt.
-                Err(FlushError::NoSpace(_)) => std::thread::sleep(TICK),
+                Err(FlushError::NoSpace(_)) => {
+                    let rest = TICK.max(began.elapsed() * REST_PER_ATTEMPT);
+                    self.wake
+                        .wait_while_for(&mut self.work.lock(), |work| !work.stop, rest);
+                }
             }
         }
     }
@@ -428,10 +440,11 @@ impl Flusher {
         }
     }
 
-    /// Whether the overlay is small and the log has its reserve, so that [`Flusher::wait_for_space`] cannot
-    /// block.
+    /// Whether the overlay is small, flushes fit and the log has its reserve, so that
+    /// [`Flusher::wait_for_space`] cannot block.
     pub fn has_room(&self) -> bool {
         self.metadata.overlay_bytes() < self.overlay_bytes_max / 2
+            && !self.disk_full()
             && !self.outgrows_free_space()
             && !self.log.is_out_of_reserve()
     }
@@ -447,17 +460,23 @@ impl Flusher {
     }
 
     fn wait_until_there_is_space(&self, last: u64) -> Result<(), FatalError> {
-        if self.log.is_out_of_reserve() {
+        let is_logged = self.log.is_out_of_reserve();
+        if is_logged {
             let flushed = self.log.wait_flushed(last);
             flushed.map_err(self.fatal.raising("wait for the log"))?;
         }
         loop {
             self.fatal.check()?;
             let overlay_bytes = self.metadata.overlay_bytes();
-            let must_flush = self.outgrows_free_space() && !self.log.is_out_of_reserve();
+            let unflushed_bytes = self.metadata.unflushed_overlay_bytes();
+            // Without its reserve, the log may keep a flush waiting, unless it has all applied entries.
+            let must_flush = self.outgrows_free_space() && (is_logged || !self.log.is_out_of_reserve());
             let mut work = self.work.lock();
-            let overlays = if work.full { FULL_DISK_OVERLAYS } else { 1 };
-            let may_grow = overlay_bytes < overlays * self.overlay_bytes_max && (work.full || !must_flush);
+            let may_grow = if work.full {
+                unflushed_bytes < FULL_DISK_OVERLAYS * self.overlay_bytes_max
+            } else {
+                overlay_bytes < self.overlay_bytes_max && !must_flush
+            };
             if may_grow || work.stop {
                 if overlay_bytes >= self.overlay_bytes_max / 2 && !work.wanted {
                     work.wanted = true;
@@ -472,12 +491,14 @@ impl Flusher {
         }
     }
 
-    /// Calls `install` while nothing is being flushed, and clears [`Unstored`], which describes the old
-    /// state.
+    /// Calls `install` while nothing is being flushed, and forgets [`Unstored`] and a failed flush, which
+    /// describe the old state.
     pub fn instead_of_flushing<T>(&self, install: impl FnOnce() -> T) -> T {
         let _serial = self.serial.lock();
         let result = install();
-        self.work.lock().unstored.clear();
+        let mut work = self.work.lock();
+        work.unstored.clear();
+        work.full = false;
         result
     }
 }

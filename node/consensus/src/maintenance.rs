@@ -176,7 +176,8 @@ impl Consensus {
             drop(quorumfs_runtime::blocking(move || disk.refresh()));
         }
         let file_bytes = self.0.options.wal.file_bytes;
-        let needed_bytes = reserve::needed_for_commands(file_bytes, self.0.metadata.overlay_bytes());
+        let needed_bytes =
+            reserve::needed_for_commands(file_bytes, self.0.metadata.unflushed_overlay_bytes());
         let free = quorumfs_runtime::blocking(move || disk?.space().ok());
         // If the free space is unknown, assume there is enough. A failed write then reveals a full disk; the
         // reserve covers that case.

@@ -10,7 +10,7 @@
 //! - The reserve is a preallocated file of the same size. When the disk is full it becomes the next log file,
 //!   so that commands that free space can still be committed. Later files are small, so that purging one
 //!   frees enough space for the next. A part of the disk is left to the metadata, because nothing is purged
-//!   until the metadata is flushed.
+//!   until the metadata is flushed. Only a log of one file, which has nothing to purge, may take some of it.
 //!
 //! A file is preallocated with `fallocate`, or is sparse if the filesystem does not support that. When the
 //! writer moves on, it truncates the old file to its used length. The reserve is created as `reserve.new`.
@@ -28,6 +28,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use quorumfs_blocks::disk::reserve::FLUSH_MARGIN_BYTES;
 use quorumfs_blocks::disk::{Disk, QUOTA_RESERVE_BYTES, within_quota};
 use quorumfs_proto::codec;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
@@ -220,10 +221,21 @@ impl WalDirectory {
         }
         let small_bytes = SMALL_FILE_BYTES.min(self.file_bytes).max(needed_bytes);
         let small = match purpose {
-            Purpose::Growth => self.allocate_leaving_space(path, small_bytes),
-            Purpose::Opening => allocate(&Disk::of(&self.path)?, path, small_bytes),
+            Purpose::Growth if !self.must_take_metadata_space(small_bytes)? => {
+                self.allocate_leaving_space(path, small_bytes)
+            }
+            Purpose::Growth | Purpose::Opening => allocate(&Disk::of(&self.path)?, path, small_bytes),
         };
         Ok((small?, small_bytes))
+    }
+
+    /// Whether a file of `bytes` may use the part of the disk that is left to the metadata. If the log has
+    /// only one file, no purge can make space for the next, and waiting would keep out all deletions. That
+    /// one file can be purged soon afterwards, provided that a flush still fits.
+    fn must_take_metadata_space(&self, bytes: u64) -> io::Result<bool> {
+        let available_bytes = Disk::of(&self.path)?.space()?.available_bytes;
+        Ok(available_bytes >= bytes + FLUSH_MARGIN_BYTES
+            && self.sequences().is_ok_and(|sequences| sequences.len() == 1))
     }
 
     fn allocate_leaving_space(&self, path: &Path, bytes: u64) -> io::Result<File> {

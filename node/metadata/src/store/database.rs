@@ -22,6 +22,7 @@ use std::fs::{File, OpenOptions};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
 use quorumfs_blocks::{BlockFile, Kind, OnCorruption, UnchangedFile, convert, is_medium_error, kind_of};
@@ -114,10 +115,19 @@ impl Database {
 
     /// Opens the file at `path` so that nothing is ever written to it.
     pub(crate) fn inspect(path: &Path, cache_bytes: usize) -> Result<Database, StorageFault> {
+        Database::rehearse(path, cache_bytes, Arc::new(AtomicU64::new(u64::MAX)))
+    }
+
+    /// Like [`Database::inspect`], but what would be written is deducted from `left_bytes`, and must fit.
+    pub(crate) fn rehearse(
+        path: &Path,
+        cache_bytes: usize,
+        left_bytes: Arc<AtomicU64>,
+    ) -> Result<Database, StorageFault> {
         let file = File::open(path).map_err(cannot_open("open the metadata database"))?;
         Database::with(cache_bytes, |builder, _| {
             let file = UnchangedFile::open(file).map_err(redb::StorageError::Io)?;
-            Ok(builder.create_with_backend(file)?)
+            Ok(builder.create_with_backend(file.limited_to(left_bytes))?)
         })
     }
 

@@ -9,8 +9,7 @@
 //!   views do not wait for it.
 //!
 //! Commits use redb's `Immediate` durability and quick repair, so the file opens after a crash without a full
-//! scan. redb cannot recover from a full disk during a commit, so a flush starts only if the free space is at
-//! least `min(rows * 4096, file size) + 2 * overlay bytes + 4 MiB`.
+//! scan. redb cannot recover from a full disk during a commit, so a flush starts only if it has [`room`].
 
 pub(crate) mod check;
 pub(crate) mod database;
@@ -18,6 +17,7 @@ mod digest;
 mod files;
 pub(crate) mod overlay;
 pub(crate) mod raft_snapshot;
+mod room;
 mod shrink;
 pub(crate) mod summary;
 
@@ -26,15 +26,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use quorumfs_blocks::disk::reserve::FLUSH_MARGIN_BYTES;
 use quorumfs_proto::command::{NewInode, NewKind};
 use quorumfs_proto::layout::LayoutTable;
 use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
 use self::database::{CorruptionSignal, Database};
 use self::files::{
-    INSTALLATION, TemporaryFile, remove_leftover, remove_unfinished_installations, require_space,
-    sync_directory_of, sync_file,
+    INSTALLATION, TemporaryFile, remove_leftover, remove_unfinished_installations, sync_directory_of,
+    sync_file,
 };
 use self::overlay::{Base, Layers, Overlay};
 use self::shrink::Shrinking;
@@ -49,8 +48,6 @@ use super::tables::{
 use super::view::View;
 use crate::apply::writer::{Change, RowWriter};
 
-/// Minimum number of bytes that redb writes for a changed row.
-const PAGE_BYTES: u64 = 4096;
 /// The permissions of a new root directory.
 const ROOT_MODE: u16 = 0o755;
 
@@ -201,10 +198,15 @@ impl MetadataStore {
         self.state.lock().view.layers.active.bytes()
     }
 
-    /// Returns the most that a flush of the active overlay can copy in a large database: one page for each
-    /// row.
+    /// Like [`MetadataStore::overlay_bytes`], including the frozen overlay.
+    pub fn unflushed_overlay_bytes(&self) -> u64 {
+        let layers = &self.state.lock().view.layers;
+        layers.active.bytes() + layers.frozen.as_ref().map_or(0, |frozen| frozen.bytes())
+    }
+
+    /// Returns the most that a flush of the active overlay writes to a large database.
     pub fn overlay_page_bytes(&self) -> u64 {
-        self.state.lock().view.layers.active.row_count() * PAGE_BYTES
+        room::page_bytes(&self.state.lock().view.layers.active)
     }
 
     /// Returns the bytes of the database's pages in memory.
@@ -219,18 +221,22 @@ impl MetadataStore {
 
     /// Freezes the active overlay for [`MetadataStore::flush`] and returns its position; `None` if there is
     /// nothing to flush. While a frozen overlay still waits for its flush, its position is returned.
+    ///
+    /// If that flush has found no space, the active overlay joins the frozen one. Later deletions may have
+    /// cancelled the rows that did not fit, and could never be flushed before them.
     pub fn freeze(&self) -> Option<Position> {
         let mut state = self.state.lock();
-        if state.view.layers.frozen.is_some() {
-            return Some(state.frozen_position.clone());
+        let is_refused = std::mem::take(&mut state.is_flush_refused);
+        let layers = &mut state.view.layers;
+        if layers.active.is_empty() || (layers.frozen.is_some() && !is_refused) {
+            return layers.frozen.is_some().then(|| state.frozen_position.clone());
         }
-        if state.view.layers.active.is_empty() {
-            return None;
+        let active = std::mem::replace(&mut layers.active, Arc::new(Overlay::new()));
+        if let Some(frozen) = &mut layers.frozen {
+            Arc::make_mut(frozen).extend(&active);
+        } else {
+            layers.frozen = Some(active);
         }
-        state.view.layers.frozen = Some(std::mem::replace(
-            &mut state.view.layers.active,
-            Arc::new(Overlay::new()),
-        ));
         state.frozen_position = state.view.summary.position.clone();
         state.freezes += 1;
         Some(state.frozen_position.clone())
@@ -245,7 +251,9 @@ impl MetadataStore {
     pub fn flush(&self) -> Result<Position, StorageFault> {
         let mut shrinking = self.flushing.lock();
         let (frozen, position, database) = {
-            let state = self.state.lock();
+            let mut state = self.state.lock();
+            // The overlay must stay as it is while it is written.
+            state.is_flush_refused = false;
             let Some(frozen) = state.view.layers.frozen.clone() else {
                 return Ok(state.durable_position.clone());
             };
@@ -255,8 +263,9 @@ impl MetadataStore {
                 state.view.layers.base.database().clone(),
             )
         };
-        self.prepare_flush(&mut shrinking, &frozen)?;
-        write_rows(&database, &frozen)?;
+        self.prepare_flush(&mut shrinking, &frozen)
+            .inspect_err(|_| self.state.lock().is_flush_refused = true)?;
+        shrinking.note_growth(write_rows(&database, &frozen)?);
         let base = Arc::new(Base::open(database)?);
         let replaced = {
             let mut state = self.state.lock();
@@ -328,31 +337,6 @@ impl MetadataStore {
             .map(|file| file.len())
             .map_err(StorageFault::io("get the size of the metadata database"))
     }
-
-    /// Returns the free space that is needed to flush everything that has been applied.
-    pub fn unflushed_bytes_max(&self) -> Result<u64, StorageFault> {
-        let (rows, bytes) = {
-            let layers = &self.state.lock().view.layers;
-            let overlays = layers.frozen.iter().chain([&layers.active]);
-            overlays.fold((0, 0), |(rows, bytes), overlay| {
-                (rows + overlay.row_count(), bytes + overlay.bytes())
-            })
-        };
-        self.flush_bytes_max(rows, bytes)
-    }
-
-    fn flush_bytes_max(&self, rows: u64, bytes: u64) -> Result<u64, StorageFault> {
-        let file_bytes = self.file_bytes()?;
-        // redb copies each changed page, in the worst case the entire file. New rows need additional pages,
-        // which are two thirds full.
-        Ok((rows * PAGE_BYTES).min(file_bytes) + bytes * 2 + FLUSH_MARGIN_BYTES)
-    }
-
-    /// Checks the free space: redb does not survive a full disk in the middle of a commit.
-    fn check_space(&self, frozen: &Overlay) -> Result<(), StorageFault> {
-        let needed_bytes = self.flush_bytes_max(frozen.row_count(), frozen.bytes())?;
-        require_space(&self.path, frozen.bytes(), needed_bytes)
-    }
 }
 
 /// The published state. All its fields change together, under one lock.
@@ -365,6 +349,8 @@ struct StoreState {
     /// installations. A batch uses the count to detect that the active overlay was replaced after the batch
     /// began.
     freezes: u64,
+    /// Whether the last flush has left the frozen overlay unwritten, and no other has begun.
+    is_flush_refused: bool,
 }
 
 impl StoreState {
@@ -382,6 +368,7 @@ impl StoreState {
             frozen_position: position.clone(),
             durable_position: position,
             freezes: 0,
+            is_flush_refused: false,
         })
     }
 }
@@ -408,7 +395,7 @@ impl Batch<'_> {
 
     /// Like [`MetadataStore::overlay_page_bytes`], including the changes of this batch.
     pub fn overlay_page_bytes(&self) -> u64 {
-        self.writer.layers.active.row_count() * PAGE_BYTES
+        room::page_bytes(&self.writer.layers.active)
     }
 
     /// Returns the sessions to notify about lock changes made since the last call, each with the affected
@@ -425,9 +412,10 @@ impl Batch<'_> {
     }
 }
 
-/// Commits the rows of `overlay` durably, all or none.
-fn write_rows(database: &Database, overlay: &Overlay) -> Result<(), StorageFault> {
+/// Commits the rows of `overlay` durably, all or none. Returns by how many bytes the rows have grown.
+fn write_rows(database: &Database, overlay: &Overlay) -> Result<i64, StorageFault> {
     database.guarded(|| {
+        let mut growth_bytes = 0;
         let transaction = database.begin_durable()?;
         for table in Table::ALL {
             let mut rows = overlay.rows(table).peekable();
@@ -436,14 +424,16 @@ fn write_rows(database: &Database, overlay: &Overlay) -> Result<(), StorageFault
             }
             let mut into = transaction.open_table(table.definition())?;
             for (key, cell) in rows {
-                match cell {
+                let old = match cell {
                     Some(value) => into.insert(&key[..], &value[..])?,
                     None => into.remove(&key[..])?,
                 };
+                growth_bytes += cell.as_ref().map_or(0, |new| key.len() + new.len()) as i64;
+                growth_bytes -= old.map_or(0, |old| key.len() + old.value().len()) as i64;
             }
         }
         transaction.commit()?;
-        Ok(())
+        Ok(growth_bytes)
     })
 }
 

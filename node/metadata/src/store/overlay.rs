@@ -73,6 +73,15 @@ impl Overlay {
         previous
     }
 
+    /// Sets all cells of a `later` overlay.
+    pub(crate) fn extend(&mut self, later: &Overlay) {
+        for table in Table::ALL {
+            for (key, cell) in later.rows(table) {
+                self.set(table, key.clone(), cell.clone());
+            }
+        }
+    }
+
     /// Undoes a [`Overlay::set`] that returned `previous`.
     pub(crate) fn restore(&mut self, table: Table, key: RowKey, previous: Option<Cell>) {
         match previous {
@@ -259,6 +268,16 @@ impl Layers {
         self.read(R::TABLE, &key, decode)?
             .transpose()
             .map_err(|error| self.base.database.corruption().report(error.into()))
+    }
+
+    /// Returns about how many rows `table` has, without reading the database. An unflushed row counts as new,
+    /// and a tombstone as the removal of a row.
+    pub(crate) fn estimated_rows(&self, table: Table) -> Result<u64, StorageFault> {
+        let flushed = self.base.database.guarded(|| Ok(self.base.table(table).len()?))?;
+        let overlays = self.frozen.iter().chain([&self.active]);
+        let changes = overlays.flat_map(|overlay| overlay.rows(table));
+        let added = changes.map(|(_, cell)| if cell.is_some() { 1 } else { -1 });
+        Ok(flushed.saturating_add_signed(added.sum()))
     }
 
     /// Whether there is a row of `key`.

@@ -6,9 +6,9 @@
 //!
 //! The receiver writes into a file with the suffix `.install-N`, and rejects unknown tables, corrupt values
 //! and rows out of order. It aborts if the free space falls below
-//! `1.5 * row bytes received - file size + 4 MiB`. The task that applies entries installs the file while no
-//! flush is running: it makes the file durable and renames it into place. A file that was not installed is
-//! removed at the next start.
+//! `1.5 * row bytes received - file size`, plus a margin of 1 to 4 MiB. The task that applies entries
+//! installs the file while no flush is running: it makes the file durable and renames it into place. A file
+//! that was not installed is removed at the next start.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -22,6 +22,7 @@ use quorumfs_proto::crc::crc32c;
 use super::database::Database;
 use super::files::{TemporaryFile, require_space, sync_directory_of, sync_file};
 use super::overlay::Base;
+use super::room::LAST_BYTES;
 use super::{MetadataStore, StoreState};
 use crate::fault::StorageFault;
 use crate::tables::{Position, Table};
@@ -199,8 +200,10 @@ impl Installation {
         let written_bytes = std::fs::metadata(&self.file.0)
             .map_err(StorageFault::io("get the size of a snapshot's file"))?
             .len();
+        // A small snapshot may use the margin: it is what frees a node that deletions could no longer reach.
+        let margin_bytes = FLUSH_MARGIN_BYTES.min(2 * LAST_BYTES + self.bytes);
         // Pages are two thirds full; the bytes already in the file are not needed again.
-        let needed_bytes = (self.bytes * 3 / 2).saturating_sub(written_bytes) + FLUSH_MARGIN_BYTES;
+        let needed_bytes = (self.bytes * 3 / 2).saturating_sub(written_bytes) + margin_bytes;
         require_space(&self.file.0, self.bytes, needed_bytes)
     }
 }

@@ -7,14 +7,16 @@
 //! - A fault of the copy only discards the copy. An unfinished one is removed at the next start.
 //! - Both files have the same state when the copy takes the name, and no flush follows until that is durable.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 
 use quorumfs_blocks::disk::within_quota;
 
 use super::check::CheckCursor;
 use super::database::Database;
-use super::files::{TemporaryFile, require_space, sync_directory_of, sync_file};
+use super::files::{TemporaryFile, available_bytes, require_space, sync_directory_of, sync_file};
 use super::overlay::{Base, Overlay};
+use super::room::{LAST_BYTES, written_bytes_max};
 use super::{MetadataStore, write_rows};
 use crate::fault::StorageFault;
 
@@ -23,12 +25,20 @@ const FILE_BYTES_MIN: u64 = 16 << 20;
 /// The most that a file without deleted rows takes per byte of its rows: pages may be half full, and redb
 /// doubles the file when it grows.
 const FILE_PER_ROW_BYTE: u64 = 5;
+/// The most that a copy takes per byte of its rows.
+const COPY_PER_ROW_BYTE: u64 = 2;
+/// Even on a full disk, a copy must give back this much, and a quarter of the file.
+const GAIN_BYTES_MIN: u64 = 2 << 20;
 
 /// What the lock for flushes protects.
 #[derive(Default)]
 pub(super) struct Shrinking {
     /// The number of rows for which the file has grown.
     rows_max: u64,
+    /// A lower bound on the bytes of all rows, which saves reading them while a copy cannot fit.
+    row_bytes_min: i64,
+    /// The bytes that must be deleted before the next copy, because even a new file may have much slack.
+    due_removal_bytes: i64,
     copy: Option<Draft>,
     /// Whether a power failure could bring the replaced file back.
     has_new_name: bool,
@@ -37,7 +47,16 @@ pub(super) struct Shrinking {
 impl Shrinking {
     /// Discards what is known about a file that a Raft snapshot replaces.
     pub(super) fn forget_file(&mut self) {
-        (self.rows_max, self.copy) = (0, None);
+        *self = Shrinking {
+            has_new_name: self.has_new_name,
+            ..Shrinking::default()
+        };
+    }
+
+    /// Records by how many bytes a flush has made the rows grow.
+    pub(super) fn note_growth(&mut self, bytes: i64) {
+        self.row_bytes_min += bytes;
+        self.due_removal_bytes += bytes.min(0);
     }
 }
 
@@ -67,6 +86,35 @@ impl MetadataStore {
         Ok((file_bytes >= FILE_BYTES_MIN).then(|| file_bytes / (rows_max / rows.max(1)).max(1)))
     }
 
+    /// Whether a copy fits on the disk, and would give back space. Unlike [`MetadataStore::shrunk_bytes`],
+    /// this measures the rows, and reads at most as much as is free. It is meant for a disk that is nearly
+    /// full, where an estimate that is too high would keep it so. Blocks.
+    pub fn has_space_to_shrink(&self) -> Result<bool, StorageFault> {
+        let file = std::fs::metadata(&self.path);
+        let file = file.map_err(StorageFault::io("get the size of the metadata database"))?;
+        let occupied_bytes = file.blocks() * 512;
+        let useful_bytes = occupied_bytes.saturating_sub(GAIN_BYTES_MIN.max(occupied_bytes / 4));
+        let free_bytes = available_bytes(&self.path, 0, 0)?.saturating_sub(2 * LAST_BYTES);
+        let row_bytes_max = useful_bytes.min(free_bytes) / COPY_PER_ROW_BYTE;
+        let (base, known_bytes) = {
+            let shrinking = self.flushing.lock();
+            if shrinking.due_removal_bytes > 0 {
+                return Ok(false);
+            }
+            (self.base(), shrinking.row_bytes_min)
+        };
+        if known_bytes.max(0) >= row_bytes_max as i64 {
+            return Ok(false);
+        }
+        // Reading beyond the limit keeps each small deletion from causing another measurement.
+        let read = base.visit(None, 2 * row_bytes_max, |_, _, _| {})?;
+        let mut shrinking = self.flushing.lock();
+        if Arc::ptr_eq(base.database(), self.base().database()) {
+            shrinking.row_bytes_min += read.bytes as i64 - known_bytes;
+        }
+        Ok(read.bytes < row_bytes_max)
+    }
+
     /// Copies about `bytes_max` further bytes of rows. Returns `true` once the copy has replaced the file.
     /// Blocks, and makes a flush wait.
     ///
@@ -84,7 +132,11 @@ impl MetadataStore {
             .visit(copy.cursor.take(), bytes_max, |table, key, value| {
                 rows.set(table, key.into(), Some(value.into()));
             })?;
-        self.write_to_copy(&copy, &rows)?;
+        // These rows are neighbours, so they share their pages. The overlay's bytes include more for each
+        // row than redb adds.
+        let slice_bytes = rows.bytes() + read.bytes;
+        require_space(&self.path, read.bytes, slice_bytes + LAST_BYTES)?;
+        write_rows(&copy.database, &rows)?;
         copy.cursor = read.next;
         if copy.cursor.is_some() {
             shrinking.copy = Some(copy);
@@ -97,6 +149,8 @@ impl MetadataStore {
             .map_err(StorageFault::io("put the smaller metadata database in place"))?;
         *shrinking = Shrinking {
             rows_max,
+            row_bytes_min: shrinking.row_bytes_min,
+            due_removal_bytes: shrinking.row_bytes_min / 4,
             copy: None,
             has_new_name: true,
         };
@@ -107,7 +161,7 @@ impl MetadataStore {
     }
 
     fn begin_copy(&self) -> Result<Draft, StorageFault> {
-        require_space(&self.path, 0, self.unflushed_bytes_max()?)?;
+        require_space(&self.path, 0, 2 * LAST_BYTES)?;
         let file = self.temporary_file();
         Ok(Draft {
             database: Database::create(&file.0, self.options.cache_bytes)?,
@@ -116,15 +170,13 @@ impl MetadataStore {
         })
     }
 
-    /// Leaves the space that the next flush needs.
-    fn write_to_copy(&self, copy: &Draft, rows: &Overlay) -> Result<(), StorageFault> {
-        let needed_bytes = self.flush_bytes_max(rows.row_count(), rows.bytes())?;
-        require_space(
-            &self.path,
-            rows.bytes(),
-            needed_bytes + self.unflushed_bytes_max()?,
-        )?;
-        write_rows(&copy.database, rows)
+    /// Writes a flush to the copy, if it then fits into the database too.
+    fn write_to_copy(&self, copy: &Draft, frozen: &Overlay) -> Result<(), StorageFault> {
+        let copy_bytes = std::fs::metadata(&copy.file.0).map_or(u64::MAX, |file| file.len());
+        let needed_bytes = written_bytes_max(frozen.row_count(), frozen.bytes(), copy_bytes);
+        require_space(&self.path, frozen.bytes(), needed_bytes + LAST_BYTES)?;
+        write_rows(&copy.database, frozen)?;
+        self.check_space(frozen)
     }
 
     /// Prepares the flush of `frozen`, which gets the space of the copy if it needs that.
@@ -139,9 +191,11 @@ impl MetadataStore {
         }
         shrinking.rows_max = shrinking.rows_max.max(self.base().row_count()?);
         let copy = shrinking.copy.take();
-        let copy = copy.filter(|copy| self.write_to_copy(copy, frozen).is_ok());
-        self.check_space(frozen)?;
-        shrinking.copy = copy;
-        Ok(())
+        shrinking.copy = copy.filter(|copy| self.write_to_copy(copy, frozen).is_ok());
+        if shrinking.copy.is_some() {
+            Ok(())
+        } else {
+            self.check_space(frozen)
+        }
     }
 }
