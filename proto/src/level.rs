@@ -156,7 +156,10 @@ pub const DIGESTS: u32 = 40;
 pub const USERS: u32 = 41;
 /// A download goes on while its file grows (`Query::Unchanged`, and layout 4 of `inodes`).
 pub const GROWING_FILES: u32 = 42;
+/// Unlinked inodes can be freed before the rest of a removed tree is unlinked (`LogBody::FreeUnlinked`). A
+/// client's command frees so few rows itself that its flush fits the reserve of a full disk.
+pub const FULL_DISKS: u32 = 43;
 /// The level of the previous release. A cluster serves nothing below it, and refuses the nodes that lack it.
 pub const OLDEST: u32 = GROWING_FILES;
 /// The highest level that this version supports.
-pub const NEWEST: u32 = GROWING_FILES;
+pub const NEWEST: u32 = FULL_DISKS;

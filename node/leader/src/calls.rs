@@ -42,15 +42,16 @@ use super::footprint;
 use super::leases::{LeaseCall, Leases, WriteOffer};
 use super::names::NamesInUse;
 use super::read::ReadPath;
+use super::reclaiming::Rounds;
 use super::rewrite::Rewriter;
-use super::sessions::{RECLAIM_WORK_MAX, SessionTracker};
+use super::sessions::SessionTracker;
 use super::snapshots::SnapshotKeeper;
 use super::space_advice::space_advice;
 use super::write::WritePath;
 use crate::call_stream::Occasion;
 
-/// Maximum number of steps that free removed trees for one command. The largest multipart upload takes ten.
-const REGAINING_STEPS_MAX: usize = 16;
+/// Maximum number of rounds that free removed trees for one command. The largest multipart upload takes 13.
+const REGAINING_ROUNDS_MAX: usize = 16;
 
 /// Executes commands and queries on the leader. [`crate::eviction`] and [`crate::mounts`] work with the same
 /// components.
@@ -313,14 +314,15 @@ impl LeaderCalls {
                 .any(|space| !space.left.covers(growth))
                 && matches!(view.is_removing_tree(), Ok(true))
         };
-        for _ in 0..REGAINING_STEPS_MAX {
-            if !may_help(self.context.view()) {
-                break;
-            }
-            let step = LogBody::Reclaim {
-                work_max: RECLAIM_WORK_MAX,
-            };
-            if Box::pin(self.write_path.housekeep(step)).await.is_err() {
+        let step = LogBody::Reclaim {
+            work_max: quorumfs_metadata::RECLAIM_WORK_MAX,
+        };
+        let mut rounds = Rounds::default();
+        for _ in 0..REGAINING_ROUNDS_MAX {
+            if !may_help(self.context.view())
+                || self.read_path.space.is_history_full()
+                || Box::pin(rounds.commit(&self.context, &step)).await.is_err()
+            {
                 break;
             }
         }

@@ -21,6 +21,7 @@ mod numbered;
 pub mod omissions;
 pub mod read;
 pub mod rebalance;
+mod reclaiming;
 mod retention;
 pub mod rewrite;
 pub mod sessions;

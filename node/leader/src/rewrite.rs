@@ -30,9 +30,7 @@ use crate::read::ReadPath;
 use crate::sessions::SessionTracker;
 use crate::write::WritePath;
 use quorumfs_content::COMPACTION_COUNTER_MIN;
-use quorumfs_metadata::{
-    ApplyResult, COMMAND_FREED_EXTENTS_MAX, Failure, LogBody, SessionKey, TooFragmented,
-};
+use quorumfs_metadata::{ApplyResult, CALL_FREED_EXTENTS_MAX, Failure, LogBody, SessionKey, TooFragmented};
 
 /// Lifetime of a session of this node.
 const SESSION_LIFE: Duration = Duration::from_secs(10);
@@ -149,7 +147,7 @@ impl Rewriter {
             // If the file is gone, the mutation gets that as its result.
             let Ok(found) = found.await? else { return Ok(()) };
             if found.has_cuts {
-                let extents_max = COMMAND_FREED_EXTENTS_MAX;
+                let extents_max = CALL_FREED_EXTENTS_MAX;
                 let step = LogBody::ReclaimUnlinked { inode, extents_max };
                 self.write_path.housekeep(step).await?;
                 continue;

@@ -34,8 +34,10 @@ use self::presence::Presence;
 use self::restore_tokens::RestoreTokens;
 use crate::call_stream::CallStream;
 use crate::client_connection::ClientConnection;
-use quorumfs_metadata::{Failure, LogBody, UnlinkedReply, View};
+use crate::reclaiming::{Rounds, counting_step, freeing_step};
+use quorumfs_metadata::{Failure, LogBody, RECLAIM_WORK_MAX, UnlinkedReply, View};
 use quorumfs_node_cluster::replication::Context;
+use quorumfs_node_cluster::replication::space::SpaceMonitor;
 
 /// Interval at which the leader checks sessions while entries are applied, or a session is silent or owes a
 /// reply.
@@ -68,14 +70,9 @@ const ASKED_PER_S_MAX: u64 = 200;
 /// The reason for ending a session whose mount may only be asleep or offline.
 const SILENT: &str = "it sent no keep-alive in time";
 
-/// Rows freed by one command: keeps each apply short.
-pub(super) const RECLAIM_WORK_MAX: u32 = 1024;
-/// Number of directory entries that one command counts for quotas.
-const COUNTED_ENTRIES_MAX: u32 = 4096;
-/// Limits for the orphans that the first releases have left: inodes reclaimed in one check, extents of an
-/// inode freed by one command, and concurrent commands.
+/// Limits for the orphans that the first releases have left: inodes reclaimed in one check, and concurrent
+/// commands.
 const RECLAIM_INODES_MAX: usize = 256;
-const RECLAIM_EXTENTS_MAX: u32 = 4096;
 const RECLAIM_CONCURRENCY: usize = 16;
 
 /// The last contact of a session with this leader.
@@ -132,6 +129,7 @@ type PendingReply = (UnlinkedReply, oneshot::Sender<Result<(), Refusal>>);
 #[derive(quorumfs_macros::ThreadSafe)]
 pub struct SessionTracker {
     context: Arc<Context>,
+    space: Arc<SpaceMonitor>,
     /// The last contact of each session that has called this leader recently.
     contacts: Mutex<HashMap<SessionId, Contact>>,
     /// The silence of sessions as it counts towards their eviction.
@@ -144,10 +142,11 @@ pub struct SessionTracker {
 
 impl SessionTracker {
     /// Starts to check the sessions while this node leads.
-    pub fn start(context: &Arc<Context>) -> Arc<SessionTracker> {
+    pub fn start(context: &Arc<Context>, space: &Arc<SpaceMonitor>) -> Arc<SessionTracker> {
         let (answers, answers_due) = mpsc::channel(REPLIES_PER_COMMAND_MAX);
         let tracker = Arc::new(SessionTracker {
             context: context.clone(),
+            space: space.clone(),
             contacts: Mutex::default(),
             presence: Presence::default(),
             answers,
@@ -170,7 +169,7 @@ impl SessionTracker {
             .now_and_every(IDLE_INTERVAL)
             .on_notify(|tracker| &tracker.freeable)
             .while_leading(&context.consensus)
-            .start(Self::reclaim);
+            .start_with_state(Self::reclaim);
         context
             .tasks
             .worker("sessions-presuming", &tracker)
@@ -500,30 +499,29 @@ impl SessionTracker {
 
     /// Frees unreachable data and counts usage for new quotas. While there is work, it runs at most half of
     /// the time.
-    async fn reclaim(self: Arc<Self>) -> StepResult {
+    async fn reclaim(self: Arc<Self>, rounds: &mut Rounds) -> StepResult {
         let began = Instant::now();
-        let view = self.context.view();
-        let work_max = RECLAIM_WORK_MAX;
-        let entries_max = COUNTED_ENTRIES_MAX;
-        let step = if view.has_reclaimable()? {
-            Some(LogBody::Reclaim { work_max })
-        } else {
-            view.counts_for_quotas()
-                .then_some(LogBody::CountForQuotas { entries_max })
+        let step = {
+            // A view that outlived the round would keep redb from reusing the pages that it frees.
+            let view = self.context.view();
+            freeing_step(&view, &self.space)?.or_else(|| counting_step(&view))
         };
         if let Some(step) = step {
-            if !self.propose_some(step).await {
+            if let Err(error) = rounds.commit(&self.context, &step).await {
+                tracing::debug!(%error, "a step of reclaiming was not committed; it is proposed again later");
                 return Ok(Step::Idle);
             }
             return Ok(Step::Rest(began.elapsed()));
         }
-        if !view.has_orphans()? {
+        *rounds = Rounds::default();
+        let view = self.context.view();
+        if !view.has_orphans()? || view.has_reclaimable()? {
             return Ok(Step::Idle);
         }
         let commands = view.reclaimable(RECLAIM_INODES_MAX)?.into_iter().map(|inode| {
             self.propose_some(LogBody::ReclaimUnlinked {
                 inode,
-                extents_max: RECLAIM_EXTENTS_MAX,
+                extents_max: RECLAIM_WORK_MAX,
             })
         });
         futures::stream::iter(commands)

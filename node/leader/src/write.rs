@@ -31,11 +31,12 @@ use parking_lot::Mutex;
 use quorumfs_flow::Activity;
 use quorumfs_proto::call::{Mutation, SessionState};
 use quorumfs_proto::chunk::FilePlace;
+use quorumfs_proto::command::NameUse;
 use quorumfs_proto::limits::{HELD_ASKED_MAX, QUEUE_BYTES_MAX, SESSION_DESCRIPTION_BYTES_MAX};
 use quorumfs_proto::measure::Ending;
 use quorumfs_proto::{
-    Chunk, ChunkBody, ChunkId, ClientResponse, Command, FsError, InodeNumber, Member, NodeId, Refusal,
-    SessionId,
+    Chunk, ChunkBody, ChunkId, ClientResponse, Command, FsError, InodeNumber, Member, NodeId, Operation,
+    Refusal, SessionId,
 };
 use tracing::{debug, warn};
 
@@ -264,7 +265,9 @@ impl WritePath {
         {
             return Ok(self.reject(request, FsError::QuotaExceeded).await);
         }
-        let grant = if (command.frees_space() && reserved_bytes == 0)
+        let grant = if is_deletion(command) && !Box::pin(self.gets_history_space(request.session)).await {
+            Grant::Nothing
+        } else if (command.frees_space() && reserved_bytes == 0)
             || (command.may_use_metadata_reserve() && self.space.quorum_has_metadata_reserve())
         {
             Grant::FreeSpace
@@ -584,6 +587,13 @@ impl WritePath {
         }
     }
 
+    /// Returns `false` if a deletion must fail with ENOSPC, because snapshots cannot keep what it deletes.
+    /// Like a write, it waits while snapshots give way.
+    async fn gets_history_space(&self, session: SessionId) -> bool {
+        let fits = || !self.space.is_history_full();
+        fits() || self.gets_space(session, Need::Log, fits).await
+    }
+
     /// Returns `false` if the `need` of `session` must fail with ENOSPC.
     /// `has_reserved` tells whether an earlier reservation covers its data. A node that no longer leads
     /// returns `true`, and leaves the decision to its successor.
@@ -679,6 +689,19 @@ fn reply_to(decided: Result<ApplyResult, ProposeError>) -> ClientResponse {
         Err(error) => error.into(),
     };
     refusal.into()
+}
+
+/// Whether `command` removes a name or an extended attribute, and the application can still be told that it
+/// has failed.
+fn is_deletion(command: &Command) -> bool {
+    let removes = |operation: &Operation| {
+        matches!(operation, Operation::RemoveXattr { .. })
+            || operation
+                .signature()
+                .names()
+                .any(|(.., used)| used == NameUse::Removed)
+    };
+    command.operations.iter().any(removes) && !command.is_deferred()
 }
 
 fn stored_chunks(mutation: &Mutation) -> Vec<ChunkId> {

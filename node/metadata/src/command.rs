@@ -61,6 +61,7 @@ impl LogCommand {
             | LogBody::OpenContentSession { .. }
             | LogBody::UnlinkedReplies { .. }
             | LogBody::Reclaim { .. }
+            | LogBody::FreeUnlinked { .. }
             | LogBody::NoteSilences { .. }
             | LogBody::WalkOmissions { .. }
             | LogBody::FinishPurge { .. }
@@ -480,6 +481,14 @@ pub enum LogBody {
         link: Option<TokenId>,
         /// The size of an upload through the link.
         bytes: u64,
+    },
+    /// Like [`LogBody::Reclaim`], but only for the inodes about which all sessions have replied. That command
+    /// first unlinks all of a removed tree, which adds rows. From
+    /// [`level::FULL_DISKS`](crate::level::FULL_DISKS) on.
+    #[display("free {work_max} rows")]
+    FreeUnlinked {
+        /// Maximum number of rows that this step frees.
+        work_max: u32,
     },
 }
 

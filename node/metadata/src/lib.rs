@@ -73,7 +73,7 @@ pub use command::{
 pub use compaction::fragments::{Run, Runs};
 pub use compaction::survey::{Move, Plan, Prepared, Survey, SurveyCursor};
 pub use fault::{Failure, StorageFault};
-pub use limits::{COMMAND_FREED_EXTENTS_MAX, level};
+pub use limits::{CALL_FREED_EXTENTS_MAX, COMMAND_FREED_EXTENTS_MAX, RECLAIM_WORK_MAX, level};
 pub use lineage::{EntryKind, Lineage, LogPoint};
 pub use namespace::names::{ChunkFiles, FileSearch, NamedFile};
 pub use namespace::usage::{CountedTrees, Usage};

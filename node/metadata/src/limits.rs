@@ -42,6 +42,16 @@ pub(super) const QUOTAS_MAX: usize = if cfg!(test) { 4 } else { 10_000 };
 /// to exercise those steps.
 pub const COMMAND_FREED_EXTENTS_MAX: u32 = if cfg!(test) { 3 } else { 4096 };
 
+/// From [`level::FULL_DISKS`] on, a client's command frees at most this many extents beyond those it
+/// overwrites. The row of each one's chunk may be on a page of its own, and all these pages must fit the
+/// reserve of a full disk.
+pub const CALL_FREED_EXTENTS_MAX: u32 = if cfg!(test) { 3 } else { 512 };
+
+/// The number of rows that one step of freeing inodes may take on, so that its flush fits the reserve of a
+/// full disk. The largest row is an extended attribute that moves to the history, and takes 128 KiB there.
+/// From [`level::FULL_DISKS`] on, this also limits the release of unlinked inodes.
+pub const RECLAIM_WORK_MAX: u32 = 32;
+
 /// Maximum number of entries of a directory that a listing sorts in memory. Only a larger directory can get
 /// an index.
 pub(super) const UNSORTED_ENTRIES_MAX: usize = if cfg!(test) { 4 } else { 4096 };

@@ -74,7 +74,7 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
     features::start(context, &space);
 
     // The clients' requests, and the leader's maintenance.
-    let sessions = SessionTracker::start(context);
+    let sessions = SessionTracker::start(context, &space);
     let write_path = WritePath::new(context, &recovery, &space, &leases, node.metrics());
     let read_path = Arc::new(ReadPath {
         context: context.clone(),

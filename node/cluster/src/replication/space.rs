@@ -13,6 +13,7 @@
 //! During a leader's first seconds, nodes that have not reported yet count as having space.
 
 mod demand;
+mod history;
 mod samples;
 
 use std::collections::BTreeMap;
@@ -48,6 +49,7 @@ use quorumfs_planner::spread::Spread;
 use quorumfs_planner::thresholds::{AMPLE_BYTES, FULL_BYTES, RESUME_BYTES, spare_bytes};
 
 pub use self::demand::{Demand, Outlook, Waiter};
+use self::history::HistoryLimit;
 use self::samples::{Sample, Samples};
 
 /// Interval at which the local disk is checked and peers are polled.
@@ -76,6 +78,7 @@ pub struct SpaceMonitor {
     pub demand: Demand,
     /// Bytes that only unprotected snapshots retain.
     reclaimable_bytes: AtomicU64,
+    history_limit: HistoryLimit,
     recovery: Arc<Recovery>,
     own: Mutex<NodeSpace>,
     /// No other lock is taken under this one.
@@ -109,6 +112,7 @@ impl SpaceMonitor {
             context: context.clone(),
             demand: Demand::default(),
             reclaimable_bytes: AtomicU64::new(0),
+            history_limit: HistoryLimit::default(),
             recovery: recovery.clone(),
             accepted_bytes: AtomicU64::new(0),
             reserving_bytes: Mutex::new(0),
@@ -134,6 +138,9 @@ impl SpaceMonitor {
     /// Measures the local disks, and polls the peers or the leader.
     async fn check(self: Arc<Self>, before: &mut Option<(u64, NodeSpace, u64)>) -> StepResult {
         self.check_own_disk();
+        if self.quorum_has_metadata_reserve() {
+            self.history_limit.lift();
+        }
         let sample = self.sample();
         self.samples.lock().push(sample);
         let now = (
@@ -248,6 +255,21 @@ impl SpaceMonitor {
     /// Returns `false` if a quorum is reachable but too few nodes have space even for a restore.
     pub fn quorum_has_metadata_reserve(&self) -> bool {
         self.decide(|reports| reports.for_log(|space| space.has_metadata_reserve)) != QuorumSpace::Full
+    }
+
+    /// Whether deletions must wait, because what snapshots would keep of them no longer fits the reserve.
+    pub fn is_history_full(&self) -> bool {
+        let view = self.context.view();
+        view.snapshots().next().is_some()
+            && !self.quorum_has_metadata_reserve()
+            && view
+                .history_rows()
+                .is_ok_and(|rows| self.history_limit.is_exceeded(rows))
+    }
+
+    /// Whether the disk of any reporting member is full.
+    pub fn is_any_full(&self) -> bool {
+        self.view().present.nodes.values().any(|space| !space.has_space())
     }
 
     /// Whether the write-back queues of all sessions would still fit after reserving another

@@ -236,7 +236,7 @@ impl SnapshotKeeper {
             .is_some_and(|at| at.elapsed() < COMPACTION_DELAY);
         Ok(may_compact
             || changed_at.elapsed() < patience
-            || view.has_reclaimable()?
+            || (view.has_reclaimable()? && !self.space.is_history_full())
             || self.sweeper.is_freeing()
             || self.space.awaits_relief())
     }

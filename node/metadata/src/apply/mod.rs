@@ -32,7 +32,7 @@ use crate::apply::operations::run;
 use crate::compaction::apply::{relocate, rewrite, step_with_chunk};
 use crate::quotas::apply::recount::count_for_quotas;
 use crate::snapshots::apply::catalog::prune_history;
-use crate::unlinked::apply::{reclaim_some, reclaim_step};
+use crate::unlinked::apply::{free_unlinked, reclaim_some, reclaim_step};
 
 impl RowWriter {
     /// Applies one entry atomically. After a storage fault, the writer must not be used again and the node
@@ -154,6 +154,10 @@ impl RowWriter {
             } => self.settle_fragmented(*inode, *through_version)?,
             LogBody::UnlinkedReplies { answers } => self.apply_unlinked_replies(answers)?,
             LogBody::Reclaim { work_max } => reclaim_some(self, *work_max)?,
+            LogBody::FreeUnlinked { work_max } => {
+                self.require_level(level::FULL_DISKS)?;
+                free_unlinked(self, *work_max)?;
+            }
             LogBody::CountForQuotas { entries_max } => count_for_quotas(self, *entries_max)?,
             LogBody::WalkOmissions { work_max } => self.walk_omissions(*work_max)?,
             LogBody::FinishPurge { index, chunks } => self.finish_purge(*index, chunks)?,

@@ -11,7 +11,7 @@ use super::transaction::Transaction;
 use super::writer::RowWriter;
 use crate::content::apply::{allocate, append, copy_range, replace_content, write};
 use crate::fault::{Failure, StorageFault};
-use crate::limits::{COMMAND_FREED_EXTENTS_MAX, level};
+use crate::limits::{CALL_FREED_EXTENTS_MAX, COMMAND_FREED_EXTENTS_MAX, level};
 use crate::locks::files::{change_locks, reclaim_locks, reclaim_shared_locks};
 use crate::locks::paths::change_path_locks;
 use crate::namespace::apply::attributes::note_accesses;
@@ -51,7 +51,12 @@ pub(super) fn run(
     let confinement = writer.summary.scopes.of_session(session, stamp)?;
     let command = &mutation.command;
     command.validate(session)?;
-    let mut transaction = Transaction::new(writer, step_limit(COMMAND_FREED_EXTENTS_MAX, 3));
+    let freed_max = if writer.summary.feature_level >= level::FULL_DISKS {
+        CALL_FREED_EXTENTS_MAX
+    } else {
+        COMMAND_FREED_EXTENTS_MAX
+    };
+    let mut transaction = Transaction::new(writer, step_limit(freed_max, 3));
     transaction.session = Some(session);
     transaction.confinement = confinement;
     transaction.restore_source = command.restore_source();

@@ -98,6 +98,11 @@ impl View {
         Ok(found)
     }
 
+    /// Returns about how many entries the history has.
+    pub fn history_rows(&self) -> Result<u64, StorageFault> {
+        self.layers.estimated_rows(Table::History)
+    }
+
     /// Returns how many snapshots were ever deleted.
     pub fn snapshots_deleted(&self) -> usize {
         self.summary.snapshots.last_id().0 as usize - self.summary.snapshots.count()

@@ -1,10 +1,10 @@
-//! A snapshot for which the disk has no space.
+//! Flushes, copies and snapshots for which the disk has little or no space.
 
 use std::io::Write as _;
 
 use bytes::Bytes;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use quorumfs_proto::command::{Operation, Target, XattrMode};
+use quorumfs_proto::command::{Held, NewKind, Operation, Target, XattrMode};
 use quorumfs_proto::{InodeNumber, XattrName};
 
 use super::support::*;
@@ -12,6 +12,33 @@ use crate::*;
 
 /// A tmpfs; unmounted when dropped, also by a panic.
 struct SmallDisk(tempfile::TempDir);
+
+impl SmallDisk {
+    fn new() -> SmallDisk {
+        let disk = SmallDisk(tempfile::tempdir().unwrap());
+        let tmpfs = Some("tmpfs");
+        mount(tmpfs, disk.0.path(), tmpfs, MsFlags::empty(), Some("size=24m"))
+            .expect("a tmpfs is mounted: the tests need root");
+        disk
+    }
+
+    /// Returns a node at the newest level whose database is on this disk.
+    fn node(&self) -> Node {
+        let mut node = Node::new();
+        node.store = MetadataStore::open(&self.0.path().join("metadata.redb"), SMALL).unwrap();
+        node.apply(LogBody::RaiseFeatureLevel { level: level::NEWEST });
+        node.open_with_key(1);
+        node
+    }
+
+    /// Makes another file take all but `left_bytes`.
+    fn leave(&self, left_bytes: u64) {
+        let mut filler = std::fs::File::create(self.0.path().join("filler")).unwrap();
+        let space = nix::sys::statvfs::statvfs(self.0.path()).unwrap();
+        let bytes = space.blocks_available() * space.fragment_size() - left_bytes;
+        filler.write_all(&vec![1; bytes as usize]).unwrap();
+    }
+}
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
@@ -21,11 +48,7 @@ impl Drop for SmallDisk {
 
 #[test]
 fn a_snapshot_without_room_is_refused_and_the_next_is_taken() {
-    let disk = SmallDisk(tempfile::tempdir().unwrap());
-    let tmpfs = Some("tmpfs");
-    mount(tmpfs, disk.0.path(), tmpfs, MsFlags::empty(), Some("size=24m"))
-        .expect("a tmpfs is mounted: the tests need root");
-
+    let disk = SmallDisk::new();
     let mut source = Node::with_sessions(1);
     for n in 0..150 {
         let set = Operation::SetXattr {
@@ -79,4 +102,116 @@ fn a_snapshot_without_room_is_refused_and_the_next_is_taken() {
     while file.write_all(&[1; 4096]).is_ok() {}
     assert_eq!(&store.install(received).unwrap(), snapshot.position());
     assert_eq!(dump(&store.view()), dump(&source.view()));
+}
+
+fn flush(node: &Node) -> Result<Position, StorageFault> {
+    node.store.freeze();
+    node.store.flush()
+}
+
+/// Creates a file with `count` extended attributes of 32 KiB.
+fn create_large(node: &mut Node, text: &str, count: usize) -> InodeNumber {
+    let file = node.entry(create(InodeNumber::ROOT, text, NewKind::File));
+    for number in 0..count {
+        let set = Operation::SetXattr {
+            inode: Target::Inode(file),
+            name: XattrName::new(format!("user.{number}").into_bytes()).unwrap(),
+            value: Bytes::from(vec![1; 32 << 10]),
+            mode: XattrMode::Set,
+        };
+        node.operate(set).unwrap();
+    }
+    file
+}
+
+#[test]
+fn a_deletion_is_flushed_if_its_pages_fit_and_its_space_returns() {
+    let disk = SmallDisk::new();
+    let mut node = disk.node();
+    create_large(&mut node, "large", 80);
+    let names = Vec::from_iter((0..1000).map(|number| number.to_string()));
+    for text in &names {
+        create_large(&mut node, text, 0);
+    }
+    flush(&node).unwrap();
+    disk.leave(2 << 20);
+    assert!(!node.store.has_space_to_shrink().unwrap());
+
+    names.iter().for_each(|text| node.unlink_for_all(text));
+    node.reclaim(1024);
+    assert!(node.store.overlay_page_bytes() > 16 << 20);
+    assert_eq!(flush(&node).unwrap().index, node.index);
+    assert!(!node.store.has_space_to_shrink().unwrap());
+
+    node.unlink_for_all("large");
+    node.reclaim(1024);
+    flush(&node).unwrap();
+    assert!(node.store.has_space_to_shrink().unwrap());
+    let before = dump(&node.view());
+    while !node.store.shrink(2 << 20).unwrap() {}
+    assert_eq!(dump(&node.view()), before);
+    assert!(!node.store.has_space_to_shrink().unwrap());
+}
+
+#[test]
+fn rows_that_do_not_fit_are_flushed_together_with_their_deletion() {
+    let disk = SmallDisk::new();
+    let mut node = disk.node();
+    create_large(&mut node, "old", 1);
+    let flushed = flush(&node).unwrap();
+    // The first would fit, but not leave the margin. The second is too large for the disk.
+    for (text, count, left_bytes) in [("first", 16, 4 << 20), ("second", 128, 6 << 20)] {
+        create_large(&mut node, text, count);
+        disk.leave(left_bytes);
+        assert!(matches!(flush(&node), Err(StorageFault::NoSpace { .. })));
+        assert_eq!(node.store.durable_position(), flushed);
+    }
+    disk.leave(1 << 20);
+    for text in ["first", "second", "old"] {
+        node.unlink_for_all(text);
+    }
+    node.reclaim(RECLAIM_WORK_MAX);
+    let applied = dump(&node.view());
+    assert_eq!(flush(&node).unwrap().index, node.index);
+    let reopened = MetadataStore::inspect(&disk.0.path().join("metadata.redb")).unwrap();
+    assert_eq!(dump(&reopened.view()), applied);
+}
+
+#[test]
+fn a_release_frees_no_more_inodes_than_a_step() {
+    let mut node = Node::at_newest_level(1);
+    let names = Vec::from_iter((0..100).map(|number| number.to_string()));
+    let inodes = Vec::from_iter(names.iter().map(|text| create_large(&mut node, text, 0)));
+    for text in &names {
+        node.operate(unlink(InodeNumber::ROOT, text, Held::Open)).unwrap();
+    }
+    node.answer_all(1, &inodes);
+    node.reclaim(1024);
+    node.operate(Operation::ReleaseUnlinked { inodes }).unwrap();
+    assert_eq!(node.view().inode_count(), u64::from(101 - RECLAIM_WORK_MAX));
+    node.reclaim(1024);
+    assert_eq!(node.view().inode_count(), 1);
+}
+
+#[test]
+fn unlinked_files_can_be_freed_before_the_rest_of_their_tree() {
+    let mut node = Node::at_newest_level(1);
+    let tree = node.entry(create(InodeNumber::ROOT, "tree", NewKind::Directory));
+    for number in 0..100 {
+        node.entry(create(tree, &number.to_string(), NewKind::File));
+    }
+    let removal = Operation::Remove {
+        parent: Target::Inode(InodeNumber::ROOT),
+        name: name("tree"),
+    };
+    node.operate(removal).unwrap();
+    while node.view().inode_count() > 1 {
+        node.apply(LogBody::Reclaim { work_max: 10 });
+        node.answer_all(1, &[]);
+        assert!(!node.view().queues_more_than(11).unwrap());
+        while node.view().has_answered().unwrap() {
+            node.apply(LogBody::FreeUnlinked { work_max: 10 });
+        }
+        check_invariants(&node.view());
+    }
 }

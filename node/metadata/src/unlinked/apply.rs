@@ -10,6 +10,7 @@
 //!
 //! [`crate::LogBody::Reclaim`] dequeues the entries up to the lowest mark. It frees their inodes unless a
 //! session holds them, in which case they are freed when the last hold is dropped.
+//! [`crate::LogBody::FreeUnlinked`] does only that, and empties no directory.
 //!
 //! If a confined session is late, the leader replies for it that it holds everything in its scope. It
 //! therefore delays only those inodes.
@@ -37,8 +38,9 @@ use crate::apply::writer::{KeptFor, RowWriter};
 use crate::command::UnlinkedReply;
 use crate::content::apply::{free_extents, remove_extent};
 use crate::fault::{Failure, StorageFault};
-use crate::limits::level;
+use crate::limits::{RECLAIM_WORK_MAX, level};
 use crate::namespace::apply::entries::empty;
+use crate::quotas::apply::recount::has_entries;
 use crate::quotas::apply::unnamed::quotas_for_unnamed;
 use crate::store::overlay::KeyRange;
 use crate::tables::{
@@ -316,16 +318,38 @@ pub(crate) fn release_unlinked(
     inodes: &[InodeNumber],
 ) -> Result<OperationResult, Failure> {
     let session = transaction.session()?;
+    let mut work_left = RECLAIM_WORK_MAX;
     for &inode in inodes {
         let Some(orphan) = transaction.writer.get::<Orphans>(&inode)? else {
-            release_hold(transaction, inode)?;
+            if release_hold(transaction, inode)? {
+                reclaim_released(transaction, inode, &mut work_left)?;
+            }
             continue;
         };
         if orphan.waiting_for.contains(&session) && transaction.writer.drop_pin(session, inode, orphan) {
-            reclaim(transaction, inode)?;
+            reclaim_released(transaction, inode, &mut work_left)?;
         }
     }
     Ok(OperationResult::Done)
+}
+
+/// Frees a released inode as far as `work_left` allows. The leader frees the rest.
+fn reclaim_released(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    work_left: &mut u32,
+) -> Result<(), Failure> {
+    if transaction.writer.summary.feature_level < level::FULL_DISKS {
+        return reclaim(transaction, inode);
+    }
+    let allowed = transaction.extents_left.min(*work_left);
+    if allowed > 0 {
+        let withheld = std::mem::replace(&mut transaction.extents_left, allowed) - allowed;
+        reclaim(transaction, inode)?;
+        *work_left = work_left.saturating_sub(1 + allowed - transaction.extents_left);
+        transaction.extents_left += withheld;
+    }
+    Ok(())
 }
 
 /// Frees the unreachable data of an inode, within the budget `extents_left`.
@@ -479,8 +503,15 @@ pub(crate) fn reclaim_some(writer: &mut RowWriter, work_max: u32) -> Result<(), 
     let work_left = writer.drop_departed(work_max.max(1))?;
     let work_left = writer.drop_reservations(work_left)?;
     let mut step = Transaction::new(writer, work_left);
-    let done = reclaim_ready(&mut step).and_then(|()| reclaim_answered(&mut step));
+    let done = reclaim_ready(&mut step).and_then(|()| reclaim_answered(&mut step, Trees::Empty));
     step.finish_step(done, "reclaiming")
+}
+
+/// Applies [`crate::LogBody::FreeUnlinked`].
+pub(crate) fn free_unlinked(writer: &mut RowWriter, work_max: u32) -> Result<(), StorageFault> {
+    let mut step = Transaction::new(writer, work_max.max(1));
+    let done = reclaim_answered(&mut step, Trees::Leave);
+    step.finish_step(done, "freeing unlinked inodes")
 }
 
 /// Frees inodes in `Reclaimable`.
@@ -504,9 +535,17 @@ fn reclaim_ready(transaction: &mut Transaction) -> Result<(), Failure> {
     Ok(())
 }
 
+/// What a step does with a directory that still has entries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Trees {
+    Empty,
+    /// It stays in `Reclaimable`, because its entries would make the queue longer.
+    Leave,
+}
+
 /// Removes from the queue the inodes for which all sessions have replied, and frees those that no session
 /// holds.
-fn reclaim_answered(transaction: &mut Transaction) -> Result<(), Failure> {
+fn reclaim_answered(transaction: &mut Transaction, trees: Trees) -> Result<(), Failure> {
     let lowest = transaction.writer.summary.unlinked.marks.lowest();
     let mut answered = transaction.writer.summary.unlinked.queued();
     if let Some(next) = lowest.checked_add(1) {
@@ -524,25 +563,24 @@ fn reclaim_answered(transaction: &mut Transaction) -> Result<(), Failure> {
         if record.holds == 0 {
             // The row is removed again when the inode has been freed.
             transaction.writer.put_reclaimable(inode);
-            reclaim(transaction, inode)?;
+            if trees == Trees::Empty || !transaction.peek(inode)?.as_ref().is_some_and(has_entries) {
+                reclaim(transaction, inode)?;
+            }
         }
         transaction.extents_left = transaction.extents_left.saturating_sub(1);
     }
     Ok(())
 }
 
-/// Drops the hold of this mutation's session on the inode, if there is one.
-fn release_hold(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), Failure> {
+/// Drops the hold of this mutation's session on the inode, if there is one. Returns whether the mutation may
+/// free the inode.
+fn release_hold(transaction: &mut Transaction, inode: InodeNumber) -> Result<bool, Failure> {
     let session = transaction.session()?;
     if !is_outside(transaction, inode)? {
         transaction.writer.refund_unnamed(inode)?;
     }
-    if transaction.writer.contains::<Holds>(&(session, inode))?
+    Ok(transaction.writer.contains::<Holds>(&(session, inode))?
         && transaction.writer.drop_hold(session, inode)?
         // Freeing may touch inodes that have left the scope, so it is left to the leader.
-        && transaction.confinement().is_none()
-    {
-        reclaim(transaction, inode)?;
-    }
-    Ok(())
+        && transaction.confinement().is_none())
 }

@@ -149,7 +149,7 @@ impl View {
 
     /// Whether a [`crate::LogBody::Reclaim`] has work to do.
     pub fn has_reclaimable(&self) -> Result<bool, Failure> {
-        Ok(self.has_queued(self.summary.unlinked.marks.lowest())?
+        Ok(self.has_answered()?
             || self
                 .layers
                 .scan::<Reclaimable>(self.summary.unlinked.reclaimable())?
@@ -157,6 +157,19 @@ impl View {
                 .is_some()
             || self.contains::<RemovedTokens>(&())?
             || self.layers.scan::<Departed>(KeyRange::ALL)?.next().is_some())
+    }
+
+    /// Whether a [`crate::LogBody::FreeUnlinked`] has work to do.
+    pub fn has_answered(&self) -> Result<bool, StorageFault> {
+        self.has_queued(self.summary.unlinked.marks.lowest())
+    }
+
+    /// Whether more than `count` unlinked inodes are queued for the replies of sessions, or to be freed.
+    pub fn queues_more_than(&self, count: usize) -> Result<bool, StorageFault> {
+        let mut queued = self
+            .layers
+            .scan_keys::<UnlinkedQueue>(self.summary.unlinked.queued())?;
+        Ok(queued.nth(count).transpose()?.is_some())
     }
 
     /// Whether the queue has an inode that was unlinked up to the log index `through`.

@@ -37,7 +37,7 @@ struct Step {
     reads: u32,
 }
 
-fn has_entries(record: &InodeRecord) -> bool {
+pub(crate) fn has_entries(record: &InodeRecord) -> bool {
     record.attributes.kind == FileKind::Directory && record.attributes.size > 0
 }
 
