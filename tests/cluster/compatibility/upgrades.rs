@@ -3,6 +3,8 @@
 //! The old cluster has zones, added disks, snapshots, mount tokens and an unfinished multipart upload. All of
 //! them must work after the upgrade, and the old mounts must keep working throughout.
 
+mod full_disk;
+
 use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
