@@ -287,10 +287,12 @@ simulations() {
   simulate --count 5 --twice
   simulate --hardware --count 3 --twice
   simulate --hardware --count $((count / 6 + 1))
+  simulate --full --count $((count / 20 + 1))
 }
 random_simulations() {
   simulate --seed "$seed" --count 1000
   simulate --hardware --seed "$seed" --count 1000
+  simulate --full --seed "$seed" --count 200
 }
 
 first() {

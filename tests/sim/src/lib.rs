@@ -7,7 +7,7 @@
 //! [`trace`]. Two seeds in five change and destroy unequal [`hardware`] instead. Both kinds use any subset of
 //! the [`features`], and are compared with the ground [`truth`]. With `--days`, a run is a [`year`] of use.
 //! In a few seeds, a mount only leaves and [`returns`]. There and in random runs, the [`judge`] requires a
-//! cause for every error.
+//! cause for every error. With `--full`, metadata makes the disks [`full`], and is then deleted.
 //!
 //! # Mutation testing
 //!
@@ -64,6 +64,7 @@ mod cues;
 mod faults;
 mod features;
 pub mod files;
+mod full;
 mod hardware;
 mod history;
 mod judge;
@@ -111,6 +112,9 @@ struct Arguments {
     /// Simulate the absence and return of one mount with every seed, instead of one in 9
     #[arg(long, conflicts_with_all = ["days", "hardware"])]
     returns: bool,
+    /// Fill small disks with metadata and delete it all, instead of injecting dense faults
+    #[arg(long, conflicts_with_all = ["days", "hardware", "returns", "no_deferring"])]
+    full: bool,
     /// Print the faults and every trace line that contains TEXT: a path, a chunk, `node-2`, or '' for all
     /// lines
     #[arg(long, value_name = "TEXT")]
@@ -143,6 +147,7 @@ pub fn run() -> ExitCode {
     quorumfs_metadata::simulation::check_invariants_in_audits();
     quorumfs_machines::simulate(arguments.seed, move || match arguments.days {
         Some(days) => year::run(days),
+        None if arguments.full => time::block_on(full::run(arguments.with)),
         None if arguments.returns => time::block_on(returns::run(arguments.with, arguments.no_deferring)),
         None if arguments.hardware || rand::random_bool(0.4) => {
             time::block_on(hardware::run(arguments.with, arguments.no_deferring))

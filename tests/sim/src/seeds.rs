@@ -59,6 +59,7 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     let kind = match arguments.days {
         Some(days) => format!(" --days {days}"),
         None if arguments.hardware => " --hardware".to_owned(),
+        None if arguments.full => " --full".to_owned(),
         None if arguments.returns => " --returns".to_owned(),
         None => String::new(),
     };
@@ -118,6 +119,7 @@ fn run_one(seed: u64, arguments: &Arguments) -> Result<(String, Result<(), Strin
     command.args(arguments.no_deferring.then_some("--no-deferring"));
     command.args(arguments.hardware.then_some("--hardware"));
     command.args(arguments.returns.then_some("--returns"));
+    command.args(arguments.full.then_some("--full"));
     command.args(arguments.days.map(|days| format!("--days={days}")));
     // Nodes take settings from the environment.
     command

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::disk::{Disk, Flaw, Health, Inode};
+use crate::disk::{Disk, Flaw, Health, Inode, PAGE_BYTES};
 use crate::machine::{Machine, call};
 
 /// A filesystem, and the place where it belongs.
@@ -35,6 +35,11 @@ impl DurableFile<'_> {
     /// Returns a number that grows whenever the file is changed or flushed.
     pub fn version(&self) -> u64 {
         self.inode.version
+    }
+
+    /// Returns the space that it occupies.
+    pub fn allocated_bytes(&self) -> u64 {
+        self.inode.allocated_pages * PAGE_BYTES as u64
     }
 
     /// Reads as a process would, and returns the number of bytes.
@@ -128,6 +133,11 @@ impl Volume {
         let disk = &mut call().disks[self.disk];
         disk.foreign_bytes = 0;
         disk.foreign_bytes = free_bytes.map_or(0, |left| disk.free_bytes().saturating_sub(left));
+    }
+
+    /// Returns the space that [`Volume::fill`] has taken.
+    pub fn foreign_bytes(&self) -> u64 {
+        call().disks[self.disk].foreign_bytes
     }
 
     /// Removes all files.
