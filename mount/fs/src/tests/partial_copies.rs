@@ -55,6 +55,13 @@ async fn act(mount: &Mount, file: InodeNumber, step: &str) {
             };
             mount.set_attributes(file, None, changes).await.unwrap();
         }
+        "close" | "open" => {
+            let changes = AttributeChanges {
+                mode: Some(if step == "close" { 0o700 } else { 0o755 }),
+                ..AttributeChanges::default()
+            };
+            mount.set_attributes(ROOT, None, changes).await.unwrap();
+        }
         "limit" => {
             let limits = QuotaLimits {
                 bytes: Some(1),
@@ -104,6 +111,24 @@ async fn p1_copy_is_whole_or_named_partial() {
             (name.into(), text.into()),
             "{before}, {after}"
         );
+    }
+}
+
+#[tokio::test]
+async fn version_from_a_closed_directory_is_only_for_root() {
+    for (before, reader) in [("open A edit", 7), ("close A open", 7), ("close A edit open", 0)] {
+        let (cluster, one, other) = two_mounts();
+        let file = leased_file(&one).await;
+        for step in before.split_whitespace() {
+            act(&one, file, step).await;
+        }
+        write_late(&one, file, 5).await;
+        cluster.evict(1).await;
+        act(&other, file, "remove").await;
+        free_removed(&cluster, &one, &other);
+        assert_eq!(one.fsync_directory(ROOT).await, Err(FsError::Io));
+        let directory = find(&other, &incident(&other).await).await.unwrap();
+        assert_eq!(directory.uid, reader, "{before}");
     }
 }
 

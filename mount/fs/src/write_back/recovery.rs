@@ -26,6 +26,7 @@ use quorumfs_proto::command::{
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, NAME_BYTES_MAX};
 use quorumfs_proto::query::EntryDetail;
+use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{
     AclKind, Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome,
     Query, Timestamp, XattrName,
@@ -241,12 +242,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
             let top = (attempt < ATTEMPTS_MAX && seen.inode == inode).then(|| self.top());
             let source = written.source(cluster, original, top).await?;
             let copying = async {
-                // The source may have been written for another owner, or in a place that this one cannot
-                // reach.
                 let is_owners = match &source {
-                    Some(Source { file, .. }) => {
-                        file.uid == seen.uid && self.is_at(file.inode, places).await?
-                    }
+                    Some(Source { file, .. }) => self.is_for_owner(file, &written, places).await?,
                     None => !places.is_empty(),
                 };
                 let reader = if is_owners { seen.uid } else { 0 };
@@ -413,6 +410,62 @@ impl<C: Cluster> RecoveryDirectory<C> {
         self.change(copy, changes).await
     }
 
+    /// Whether the owner of the `written` file may have the data of `source`, which may have been written for
+    /// another owner, or in a place that this one could not reach.
+    async fn is_for_owner(
+        &self,
+        source: &Attributes,
+        written: &Written,
+        places: &[ParentAndName],
+    ) -> Result<bool, FsError> {
+        if source.uid != written.seen.uid || !self.is_at(source.inode, places).await? {
+            return Ok(false);
+        }
+        // The directories of the copy get today's permissions, which say nothing about another version.
+        if let Some(snapshot) = source.inode.snapshot()
+            && source.content_version != written.base.content_version
+        {
+            for (parent, _) in places {
+                if !self.has_same_access(*parent, snapshot).await? {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Whether `directory` and its ancestors have the parents and permissions that they had in `snapshot`.
+    async fn has_same_access(&self, directory: InodeNumber, snapshot: SnapshotId) -> Result<bool, FsError> {
+        let cluster = &self.mount.cluster;
+        let mut at = directory;
+        loop {
+            let now = unless_rejected(cluster.ask(Query::attributes(at)).await)?;
+            let then = unless_rejected(cluster.ask(Query::attributes(at.in_snapshot(snapshot))).await)?;
+            let Some((now, then)) = now.zip(then) else {
+                return Ok(false);
+            };
+            if (now.mode, now.uid, now.gid) != (then.mode, then.uid, then.gid)
+                || self.acl_of(&now).await? != self.acl_of(&then).await?
+            {
+                return Ok(false);
+            } else if at == self.top() {
+                return Ok(true);
+            } else if now.parent == at || now.parent != then.parent.in_present() {
+                return Ok(false);
+            }
+            at = now.parent;
+        }
+    }
+
+    async fn acl_of(&self, directory: &Attributes) -> Result<Option<Bytes>, FsError> {
+        if directory.xattr_count > 0 {
+            let query = Query::xattr(directory.inode, AclKind::Access.name());
+            unless_rejected(self.mount.cluster.ask(query).await)
+        } else {
+            Ok(None)
+        }
+    }
+
     /// Whether one of `places` names `inode`, now or in the snapshot that it belongs to.
     async fn is_at(&self, inode: InodeNumber, places: &[ParentAndName]) -> Result<bool, FsError> {
         for (parent, name) in places {
@@ -534,9 +587,10 @@ impl<C: Cluster> RecoveryDirectory<C> {
         {
             let Attributes { mode, uid, gid, .. } = found;
             let has_fixed_owner = cluster.scope().is_some_and(|scope| scope.owner.is_some());
-            let acl = match found.xattr_count > 0 && !has_fixed_owner {
-                true => unless_rejected(cluster.ask(Query::xattr(directory, AclKind::Access.name())).await)?,
-                false => None,
+            let acl = if has_fixed_owner {
+                None
+            } else {
+                self.acl_of(&found).await?
             };
             let kind = NewKind::Directory;
             let new = NewInode { kind, mode, uid, gid };
