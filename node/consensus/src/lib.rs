@@ -479,6 +479,14 @@ impl Consensus {
         self.0.flusher.unstored_after(after, max)
     }
 
+    /// Returns an upper bound on the size of the chunks that are [kept by the log](Consensus::kept_by_log).
+    pub fn kept_by_log_bytes(&self) -> u64 {
+        match self.kept_by_log(None, 1).first() {
+            Some((oldest, _)) => self.0.log.index().bytes_after(oldest.checked_sub(1)),
+            None => 0,
+        }
+    }
+
     /// Releases these chunks from the log: f + 1 other members have them on disk.
     pub fn release_from_log(&self, ids: &[ChunkId]) {
         self.0.flusher.settle_unstored(ids);

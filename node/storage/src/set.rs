@@ -81,6 +81,8 @@ pub struct Disks {
     pub errors: Mutex<ErrorCounts>,
     /// The bytes that [`Disks::put_within`] is writing.
     claimed_bytes: AtomicU64,
+    /// The space that the home store will need for the data in the log, once it is open.
+    promised_bytes: AtomicU64,
 }
 
 impl Disks {
@@ -98,6 +100,7 @@ impl Disks {
             discarding: Mutex::default(),
             errors: Mutex::default(),
             claimed_bytes: AtomicU64::new(0),
+            promised_bytes: AtomicU64::new(0),
             closed_counts: Mutex::new(FlushCounts { flushes: 0, puts: 0 }),
         })
     }
@@ -195,6 +198,14 @@ impl Disks {
         self.opening.send_modify(|disks| {
             disks.entry(path.into()).and_modify(|known| *known = space);
         });
+    }
+
+    /// Records that `bytes` of data wait in the log for the home store. While that store opens, their space
+    /// does not count as free: until the data is copied, it cannot be read, and the log cannot be purged.
+    pub fn note_data_in_log(&self, bytes: u64) {
+        // As much again is a margin for the store's overhead, and for the writes between two measurements.
+        self.promised_bytes
+            .store(bytes.saturating_mul(2), Ordering::Relaxed);
     }
 
     /// Ends the opening of a disk that was not attached.
@@ -732,12 +743,16 @@ impl Disks {
         let stores = self.stores.read();
         let opening = self.opening.borrow().clone();
         let home = opening.get(&self.data).filter(|_| self.home.get().is_none());
-        let mut list = Vec::from_iter(home.map(|space| opening_status(&self.data, true, space)));
+        let promised_bytes = self.promised_bytes.load(Ordering::Relaxed);
+        let mut list = Vec::from_iter(home.map(|space| DiskStatus {
+            is_home: true,
+            ..opening_status(&self.data, space, promised_bytes)
+        }));
         list.extend(stores.iter().map(|store| status_of(store)));
         let absent = self.absent.lock();
         for (path, (state, problem)) in absent.iter() {
             list.push(if let Some(space) = opening.get(path) {
-                opening_status(path, false, space)
+                opening_status(path, space, REMAINDER_BYTES)
             } else {
                 absent_status(path, *state, Some(problem.clone()))
             });
@@ -821,12 +836,10 @@ fn status_of(store: &Store) -> DiskStatus {
     }
 }
 
-fn opening_status(path: &Path, is_home: bool, space: &Space) -> DiskStatus {
-    let remainder_bytes = if is_home { 0 } else { REMAINDER_BYTES };
+fn opening_status(path: &Path, space: &Space, kept_bytes: u64) -> DiskStatus {
     DiskStatus {
-        is_home,
         capacity_bytes: space.capacity_bytes,
-        free_bytes: space.space_bytes.saturating_sub(remainder_bytes),
+        free_bytes: space.space_bytes.saturating_sub(kept_bytes),
         ..absent_status(path, DiskState::Opening, None)
     }
 }

@@ -335,6 +335,8 @@ async fn the_home_store_opens_like_any_other() {
     assert_eq!(disks.space().unwrap().space_bytes, 0);
     let listed = &disks.list()[0];
     assert!(listed.is_home && listed.state == DiskState::Opening && listed.free_bytes > 0);
+    disks.note_data_in_log(listed.free_bytes);
+    assert_eq!(disks.list()[0].free_bytes, 0);
 
     disks.attach(disks.new_store(&added, open(&added)));
     disks.put(chunk(2, 100)).await.unwrap();

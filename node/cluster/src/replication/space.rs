@@ -420,6 +420,8 @@ impl SpaceMonitor {
 
     fn check_own_disk(&self) {
         let accepted_before = self.accepted_bytes();
+        let logged_bytes = self.context.consensus.kept_by_log_bytes();
+        self.context.content.note_data_in_log(logged_bytes);
         let space = match self.context.content.space() {
             Ok(space) => space,
             Err(error) => {

@@ -457,12 +457,15 @@ async fn the_log_keeps_inline_data_until_the_chunk_store_opens() {
         })
         .await;
         assert!(status(&cluster).purged < first_index);
+        let kept_bytes = cluster.node(node).consensus().kept_by_log_bytes();
+        assert!(kept_bytes >= (chunks.len() * payload.len()) as u64);
     }
     // The log decides, whatever a client has put under the same ID.
     let false_chunk = quorumfs_proto::Chunk::new(chunks[0], Bytes::from_static(b"false")).unwrap();
     cluster.node(node).content().append(&false_chunk).unwrap();
 
     cluster.node(node).attach_content();
+    assert_eq!(cluster.node(node).consensus().kept_by_log_bytes(), 0);
     let content = cluster.node(node).content();
     for id in chunks {
         assert!(content.holds(id));
