@@ -33,7 +33,8 @@ impl Recovery {
     /// Releases the data from the log that enough other nodes hold.
     pub(super) async fn release_from_log(self: Arc<Self>) -> StepResult {
         // A store that is opening will take the data, which would have to be fetched again otherwise.
-        if self.context.content.home().is_none() {
+        // But a log that has no room must not wait for that.
+        if self.context.content.home().is_none() && self.context.consensus.has_room() {
             return Ok(Step::Idle);
         }
         if self.context.consensus.take_stored_late() {
