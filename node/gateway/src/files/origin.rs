@@ -43,8 +43,12 @@ pub fn needs_preflight(method: &Method) -> bool {
 /// Whether a script of the node's own pages has sent `request`.
 pub fn is_from_own_script(request: &Request) -> bool {
     let headers = request.headers();
-    let is_declared = headers.contains_key("sec-fetch-site") || headers.contains_key(ORIGIN);
-    is_declared && !is_navigation(headers) && !is_foreign(target_of(request), headers)
+    // Extensions and applications that are built on a browser declare the site "none".
+    let is_own = match headers.get("sec-fetch-site") {
+        Some(site) => site == "same-origin",
+        None => headers.contains_key(ORIGIN) && !is_foreign(target_of(request), headers),
+    };
+    is_own && !is_navigation(headers)
 }
 
 /// Returns the host and port in the URI, which HTTP/2 sends instead of `Host`.

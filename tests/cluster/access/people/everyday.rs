@@ -89,6 +89,7 @@ fn credentials_work_beside_what_clients_add() {
         ("Basic", FILE, &[("authorization", revoked.as_str())][..]),
         ("Basic", FILE, &[("authorization", "Bearer nonsense")]),
         ("Basic", FILE, &[("cookie", stale)]),
+        ("Basic", FILE, &[("sec-fetch-site", "none")]),
         (
             "Bearer",
             FILE,
