@@ -164,6 +164,7 @@ impl Passwords {
 
     /// Returns the hash of a new `password`, which must not match the `earlier` hash.
     pub(crate) async fn hash(&self, password: &str, earlier: Option<String>) -> Result<String, ApiError> {
+        let readings = readings(password);
         let password = normalized(trimmed(password));
         if password.chars().count() < CHARACTERS_MIN || password.len() > BYTES_MAX {
             return Err(ErrorCode::InvalidPassword.because(format!(
@@ -171,8 +172,8 @@ impl Passwords {
             )));
         }
         let hashing = self.compute(move || {
-            let is_new = earlier.is_none_or(|earlier| !matches(&earlier, &password));
-            is_new.then(|| new_hash(&password))
+            let is_repeated = earlier.is_some_and(|hash| readings.iter().any(|text| matches(&hash, text)));
+            (!is_repeated).then(|| new_hash(&password))
         });
         let repeated = || ErrorCode::InvalidPassword.because("choose another password than your last one");
         hashing.await?.ok_or_else(repeated)
@@ -327,6 +328,8 @@ mod tests {
         passwords.hash("  seven.. ", None).await.unwrap_err();
         let hash = passwords.hash("\u{feff}Gruß§ 2027 \r", None).await.unwrap();
         let earlier = new_hash("stored with a space ");
+        let repeated = passwords.hash("stored with a space ", Some(earlier.clone()));
+        repeated.await.unwrap_err();
         let in_latin_1 = str::from_utf8(b"Gru\xdf\xa7 2027").unwrap();
         for (hash, sent) in [
             (&hash, "Gruß§ 2027"),
