@@ -197,7 +197,7 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
             })?
         }
         TokenAction::Grant { id, directory } => {
-            let name = encoded(directory.trim_matches('/')).replace('/', "%2F");
+            let name = encoded(directory.trim().trim_matches('/')).replace('/', "%2F");
             node.send(&Method::PUT, &format!("{}/directories/{name}", url_of(node, id)?))?;
         }
         TokenAction::S3 { id, format } => {

@@ -471,7 +471,7 @@ async fn grant(
     Extension(gateway): Extension<Gateway>,
     Path((id, name)): Path<(String, String)>,
 ) -> Result<StatusCode, ApiError> {
-    let [name] = &directory(name.trim())?[..] else {
+    let [name] = &directory(&name)?[..] else {
         return Err(ErrorCode::InvalidPath
             .because("only a directory at the top level can be granted")
             .hint("for any other, create a token with --directory"));

@@ -41,6 +41,9 @@ fn plain_token_reaches_only_its_own_directories() {
         refusal.contains(&format!("quorumfs token grant {}", app.id)),
         "{refusal}"
     );
+    let with_space = format!("quorumfs token grant {} 'other /'", app.id);
+    administer(&cluster, &mount, &with_space);
+    app.get("/download/other/file").expect(&[403]);
     quorumfs(&cluster, &format!("token grant {} other", app.id));
     app.get("/download/other/file").expect(&[200]);
     assert!(quorumfs(&cluster, "token list").contains("(own)"));
