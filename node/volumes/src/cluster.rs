@@ -174,7 +174,8 @@ impl Cluster {
         let wanted = TokenRequest {
             name: name.to_string(),
             scope: Scope::Write,
-            directory: (!path.is_empty()).then(|| path.to_string()),
+            // Without the slashes, the node would remove white space from the ends of the path.
+            directory: (!path.is_empty()).then(|| format!("/{path}/")),
             days,
             mount: true,
             owner: None,
