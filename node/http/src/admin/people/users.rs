@@ -26,6 +26,7 @@ use super::{begin_addition, end_links_beyond_reach, id_or_new, new_user};
 use crate::admin::leader::confirmed_view;
 use crate::admin::provenance::Creator;
 use crate::admin::token_views::{all_tokens, last_use, link_view, live_links};
+use crate::admin::tokens::typed;
 use crate::admin::{RequestBody, Routes, Urls, blocking, parts, refusal};
 use crate::authorization::Authorizer;
 use crate::authorization::accounts::{PASSWORD_LINK_TIME, has_link};
@@ -102,7 +103,7 @@ async fn add(
         uid,
         gid: request.gid.unwrap_or(uid),
         groups: request.groups,
-        home: request.home.unwrap_or(format!("home/{name}")),
+        home: typed(request.home).unwrap_or(format!("home/{name}")),
     })?;
     rules::add_user(&mut People::clone(&people), name, &user)?;
     if request.gid.is_none() && people.groups.values().any(|group| group.gid == uid) {
