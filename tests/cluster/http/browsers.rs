@@ -66,16 +66,17 @@ fn administer(sandbox: &Sandbox, cluster: &Cluster<'_>, script: &str) -> String 
     run(sandbox, &format!("export {settings}\n{script}"))
 }
 
-/// Starts nginx with the manual's recipe.
+/// Starts nginx with the manual's recipe. Parameters of `listen` may follow the address.
 pub(super) fn start_proxy(
     sandbox: &Sandbox,
     mut nginx: Command,
-    address: &str,
+    listen: &str,
     nodes: [&str; 3],
 ) -> ManagedProcess {
+    let address = listen.split_once(' ').map_or(listen, |(address, _)| address);
     let here = sandbox.folder().display().to_string();
     let server = proxy_recipe()
-        .replace("listen 443", &format!("listen {address}"))
+        .replace("listen 443", &format!("listen {listen}"))
         .replace("/etc/letsencrypt/live/files.example.org", &here)
         .replace("/etc/quorumfs/node-tls", &format!("{here}/quorumfs-tls"))
         .replace("a:8081", nodes[0])

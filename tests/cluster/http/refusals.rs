@@ -9,8 +9,11 @@ use std::fs;
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
-use std::thread;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::thread::{self, ScopedJoinHandle};
+use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use nix::sys::resource::{Resource, setrlimit};
 use quorumfs_tests::environment::{HANG, tool, wait_for, workspace_directory};
 use quorumfs_tests::process::ManagedProcess;
@@ -76,12 +79,12 @@ fn prepare(sandbox: &Sandbox, nodes: usize) -> Option<Cluster<'_>> {
 fn proxy_to(sandbox: &Sandbox, node: &str) -> (String, ManagedProcess) {
     let address = sandbox.address();
     let nginx = Command::new(tool("nginx").expect("nginx"));
-    let process = start_proxy(sandbox, nginx, &address, [node; 3]);
+    let process = start_proxy(sandbox, nginx, &format!("{address} http2"), [node; 3]);
     (address, process)
 }
 
-/// Sends all `cases` to each of `origins` with `client`, and asserts that each gets its status.
-fn check(sandbox: &Sandbox, client: &str, origins: &[String], cases: &[Case]) {
+/// Sends each case to its origin with `client`, and returns the line that it prints for each.
+fn send(sandbox: &Sandbox, client: &str, requests: &[(&String, &Case)]) -> Vec<String> {
     let mut command;
     if client.starts_with("okhttp") {
         command = Command::new("java");
@@ -98,18 +101,25 @@ fn check(sandbox: &Sandbox, client: &str, origins: &[String], cases: &[Case]) {
         .stdout(Stdio::piped());
     let mut child = command.spawn().expect("start the client");
     let mut input = child.stdin.take().expect("a pipe");
-    let requests: Vec<_> = origins
-        .iter()
-        .flat_map(|origin| cases.iter().map(move |case| (origin, case)))
-        .collect();
-    for (origin, case) in &requests {
+    for (origin, case) in requests {
         let headers: String = case.headers.iter().flat_map(|header| ["\t", header]).collect();
         writeln!(input, "{}\t{origin}{}{headers}", case.method, case.path).expect("write a request");
     }
     drop(input);
     let output = child.wait_with_output().expect("run the client");
-    let results: Vec<_> = str::from_utf8(&output.stdout).expect("UTF-8").lines().collect();
+    let printed = str::from_utf8(&output.stdout).expect("UTF-8");
+    let results: Vec<_> = printed.lines().map(String::from).collect();
     assert_eq!(results.len(), requests.len(), "{client}: {results:?}");
+    results
+}
+
+/// Sends all `cases` to each of `origins` with `client`, and asserts that each gets its status.
+fn check(sandbox: &Sandbox, client: &str, origins: &[String], cases: &[Case]) {
+    let requests: Vec<_> = origins
+        .iter()
+        .flat_map(|origin| cases.iter().map(move |case| (origin, case)))
+        .collect();
+    let results = send(sandbox, client, &requests);
     let version = if client.ends_with("-2") { "2" } else { "1.1" };
     let wrong: Vec<_> = (requests.iter().zip(results))
         .filter(|((_, case), result)| *result != format!("{} {version}", case.status))
@@ -125,8 +135,8 @@ fn check_all_ways(sandbox: &Sandbox, clients: &[&str], node: &str, cases: &[Case
     let (proxy, _nginx) = proxy_to(sandbox, node);
     let origins = [node, link.address(), &proxy].map(|address| format!("https://{address}"));
     for client in clients {
-        // The recipe offers only HTTP/1.1.
-        let ways = if client.ends_with("-2") { 2 } else { 3 };
+        // On HTTP/2, nginx resets the stream after an early response, which OkHttp 3 then discards.
+        let ways = if *client == "okhttp-2" { 2 } else { 3 };
         check(sandbox, client, &origins[..ways], cases);
     }
 }
@@ -264,6 +274,69 @@ fn every_refusal_arrives() {
         check_all_ways(&sandbox, &[client], node, &[put(204, &path, &["X-Log-In: 1"])]);
         assert!(cluster.http(1).get(&path).body == file, "{path}");
     }
+}
+
+/// The address that nginx reports. With it, direct requests wait in the same queue of passwords.
+const GUESSER: &str = "127.0.0.1";
+
+/// Returns a value of `Authorization` with a password that was never tried.
+fn new_guess() -> String {
+    static GUESSES: AtomicU32 = AtomicU32::new(0);
+    let number = GUESSES.fetch_add(1, Ordering::Relaxed);
+    format!("Basic {}", BASE64_STANDARD.encode(format!(":guess {number}")))
+}
+
+/// Uploads with wrong passwords until one gets 429. Even in a full queue, a few get their turn, and 401.
+fn guess_until_refused(sandbox: &Sandbox, client: &str, address: &str, path: &str) {
+    let origin = format!("https://{address}");
+    let forwarded = format!("X-Forwarded-For: {GUESSER}");
+    wait_for(&format!("{client} gets 429 from {origin}"), HANG * 5, || {
+        let password = format!("Authorization: {}", new_guess());
+        let case = put(429, path, &[&forwarded, &password]);
+        let result = send(sandbox, client, &[(&origin, &case)]).concat();
+        sandbox.report_progress();
+        let is_refused = result.starts_with("429 ");
+        assert!(
+            is_refused || result.starts_with("401 "),
+            "{client} at {origin}: {result}"
+        );
+        is_refused
+    });
+}
+
+#[test]
+fn too_many_attempts_arrives() {
+    let sandbox = &Sandbox::light("guesses");
+    let Some(cluster) = prepare(sandbox, 1) else {
+        return;
+    };
+    cluster.start_all();
+    cluster.wait_ready();
+    cluster.wait_feature_level();
+    // This creates the folder of the link.
+    token(&cluster, "write");
+    let path = &link(
+        &cluster,
+        &json!({"upload_bytes": 1 << 30, "password": "a password"}),
+    );
+    let node = &cluster.http(1).clone().without_token();
+    let (proxy, _nginx) = proxy_to(sandbox, node.address());
+    let direct = CLIENTS.map(|client| (client, node.address()));
+    let proxied = ["requests", "curl-2"].map(|client| (client, proxy.as_str()));
+    thread::scope(|scope| {
+        let clients: Vec<_> = (direct.into_iter().chain(proxied))
+            .map(|(client, address)| scope.spawn(move || guess_until_refused(sandbox, client, address, path)))
+            .collect();
+        // The node checks one guess in a second, so these keep its queue full.
+        while !clients.iter().all(ScopedJoinHandle::is_finished) {
+            scope.spawn(move || {
+                let password = new_guess();
+                let headers = [("x-forwarded-for", GUESSER), ("authorization", password.as_str())];
+                node.ask_with("PUT", path, &headers, "").expect(&[401, 429]);
+            });
+            thread::sleep(Duration::from_millis(100));
+        }
+    });
 }
 
 #[test]
