@@ -56,9 +56,10 @@ async fn shrink_if_due(context: Arc<Context>) -> StepResult {
 fn is_due(context: &Context) -> anyhow::Result<bool> {
     let space = context.content.home_space()?;
     let is_low = |free_bytes| spare_bytes(free_bytes, space.capacity_bytes) < 0;
-    if space.space_bytes < GROWTH_BYTES || is_low(space.space_bytes) {
+    let copy_bytes = context.metadata.shrunk_bytes()?;
+    // Measuring reads as much as is free. On a large disk that is the whole file, so it needs a reason.
+    if space.space_bytes < GROWTH_BYTES || (is_low(space.space_bytes) && copy_bytes.is_some()) {
         return Ok(context.metadata.has_space_to_shrink()?);
     }
-    let copy_bytes = context.metadata.shrunk_bytes()?;
     Ok(copy_bytes.is_some_and(|bytes| !is_low(space.space_bytes.saturating_sub(bytes))))
 }
