@@ -234,6 +234,15 @@ pub fn growth_below_quotas(view: &View, command: &Command) -> (Vec<InodeNumber>,
     (quotas, growth)
 }
 
+/// Whether `command` has names, and all of them refer to large files that no snapshot contains.
+pub fn names_only_unkept_files(view: &View, command: &Command) -> bool {
+    let operations = command.operations.iter();
+    let mut found = operations
+        .flat_map(|operation| found_by(view, operation))
+        .peekable();
+    found.peek().is_some() && found.all(|file| matches!(view.is_large_and_unkept(file.inode), Ok(true)))
+}
+
 /// Returns the inodes to which the names of `operation` refer.
 fn found_by(view: &View, operation: &Operation) -> impl Iterator<Item = Attributes> {
     let names = operation.signature().names();

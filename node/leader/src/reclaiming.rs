@@ -6,7 +6,8 @@
 //!
 //! Deleting first takes space: each file of a removed tree is queued for the replies of the sessions, and
 //! snapshots keep its rows. So while a disk is full, queued files are freed before more are queued, and
-//! nothing is freed while the history is [full](SpaceMonitor::is_history_full).
+//! while the history is [full](SpaceMonitor::is_history_full), only large files that no snapshot contains
+//! are freed.
 
 use quorumfs_consensus::ProposeError;
 use quorumfs_metadata::{Failure, LogBody, RECLAIM_WORK_MAX, View, level};
@@ -23,11 +24,16 @@ const QUEUED_INODES_MAX: usize = 8192;
 
 /// Returns the step that frees deleted files, if one is due.
 pub(crate) fn freeing_step(view: &View, space: &SpaceMonitor) -> Result<Option<LogBody>, Failure> {
-    if !view.has_reclaimable()? || space.is_history_full() {
+    if !view.has_reclaimable()? {
         return Ok(None);
     }
     let work_max = RECLAIM_WORK_MAX;
-    if view.feature_level() >= level::FULL_DISKS && space.is_any_full() {
+    let has_level = view.feature_level() >= level::FULL_DISKS;
+    if space.is_history_full() {
+        let file = view.unkept_deleted_file()?.filter(|_| has_level);
+        return Ok(file.map(|inode| LogBody::FreeFile { inode, work_max }));
+    }
+    if has_level && space.is_any_full() {
         if view.has_answered()? {
             return Ok(Some(LogBody::FreeUnlinked { work_max }));
         }

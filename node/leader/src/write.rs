@@ -42,6 +42,7 @@ use tracing::{debug, warn};
 
 use self::chain::{Head, Replicator};
 use self::holders::Holders;
+use super::footprint;
 use super::leases::Leases;
 use crate::metrics::Metrics;
 use quorumfs_consensus::ProposeError;
@@ -265,7 +266,7 @@ impl WritePath {
         {
             return Ok(self.reject(request, FsError::QuotaExceeded).await);
         }
-        let grant = if is_deletion(command) && !Box::pin(self.gets_history_space(request.session)).await {
+        let grant = if is_deletion(command) && !Box::pin(self.gets_history_space(&mutation)).await {
             Grant::Nothing
         } else if (command.frees_space() && reserved_bytes == 0)
             || (command.may_use_metadata_reserve() && self.space.quorum_has_metadata_reserve())
@@ -589,9 +590,12 @@ impl WritePath {
 
     /// Returns `false` if a deletion must fail with ENOSPC, because snapshots cannot keep what it deletes.
     /// Like a write, it waits while snapshots give way.
-    async fn gets_history_space(&self, session: SessionId) -> bool {
-        let fits = || !self.space.is_history_full();
-        fits() || self.gets_space(session, Need::Log, fits).await
+    async fn gets_history_space(&self, mutation: &Mutation) -> bool {
+        let fits = || {
+            !self.space.is_history_full()
+                || footprint::names_only_unkept_files(&self.context.view(), &mutation.command)
+        };
+        fits() || self.gets_space(mutation.request.session, Need::Log, fits).await
     }
 
     /// Returns `false` if the `need` of `session` must fail with ENOSPC.

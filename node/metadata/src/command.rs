@@ -62,6 +62,7 @@ impl LogCommand {
             | LogBody::UnlinkedReplies { .. }
             | LogBody::Reclaim { .. }
             | LogBody::FreeUnlinked { .. }
+            | LogBody::FreeFile { .. }
             | LogBody::NoteSilences { .. }
             | LogBody::WalkOmissions { .. }
             | LogBody::FinishPurge { .. }
@@ -487,6 +488,15 @@ pub enum LogBody {
     /// [`level::FULL_DISKS`](crate::level::FULL_DISKS) on.
     #[display("free {work_max} rows")]
     FreeUnlinked {
+        /// Maximum number of rows that this step frees.
+        work_max: u32,
+    },
+    /// Like [`LogBody::ReclaimUnlinked`], but once all sessions have replied about the inode, it need not
+    /// wait for its turn in the queue. From [`level::FULL_DISKS`](crate::level::FULL_DISKS) on.
+    #[display("free inode {inode}")]
+    FreeFile {
+        /// The inode number.
+        inode: InodeNumber,
         /// Maximum number of rows that this step frees.
         work_max: u32,
     },

@@ -32,7 +32,7 @@ use crate::apply::operations::run;
 use crate::compaction::apply::{relocate, rewrite, step_with_chunk};
 use crate::quotas::apply::recount::count_for_quotas;
 use crate::snapshots::apply::catalog::prune_history;
-use crate::unlinked::apply::{free_unlinked, reclaim_some, reclaim_step};
+use crate::unlinked::apply::{free_file, free_unlinked, reclaim_some, reclaim_step};
 
 impl RowWriter {
     /// Applies one entry atomically. After a storage fault, the writer must not be used again and the node
@@ -157,6 +157,10 @@ impl RowWriter {
             LogBody::FreeUnlinked { work_max } => {
                 self.require_level(level::FULL_DISKS)?;
                 free_unlinked(self, *work_max)?;
+            }
+            LogBody::FreeFile { inode, work_max } => {
+                self.require_level(level::FULL_DISKS)?;
+                free_file(self, *inode, *work_max)?;
             }
             LogBody::CountForQuotas { entries_max } => count_for_quotas(self, *entries_max)?,
             LogBody::WalkOmissions { work_max } => self.walk_omissions(*work_max)?,

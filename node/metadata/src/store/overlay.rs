@@ -327,9 +327,15 @@ impl Layers {
 
     /// Returns the row with the highest key in `range`.
     pub(crate) fn last<R: Rows>(&self, range: KeyRange) -> Result<Option<RowOf<R>>, StorageFault> {
-        self.scan_with(R::TABLE, range, Direction::Down, decode_row::<R>)?
-            .next()
-            .transpose()
+        self.scan_down::<R>(range)?.next().transpose()
+    }
+
+    /// Returns the rows of `range` in descending order.
+    pub(crate) fn scan_down<R: Rows>(
+        &self,
+        range: KeyRange,
+    ) -> Result<impl Iterator<Item = Result<RowOf<R>, StorageFault>> + use<'_, R>, StorageFault> {
+        self.scan_with(R::TABLE, range, Direction::Down, decode_row::<R>)
     }
 
     /// Returns the keys of `range` in order. Values, which may be large, are not decoded.

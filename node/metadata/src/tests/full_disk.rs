@@ -215,3 +215,33 @@ fn unlinked_files_can_be_freed_before_the_rest_of_their_tree() {
         check_invariants(&node.view());
     }
 }
+
+#[test]
+fn a_large_file_that_no_snapshot_contains_can_be_freed_out_of_turn() {
+    let mut node = Node::at_newest_level(1);
+    let old = node.file(InodeNumber::ROOT, "old");
+    node.snapshot("then");
+    let new = node.file(InodeNumber::ROOT, "new");
+    assert!(!node.view().is_large_and_unkept(old).unwrap());
+    assert!(node.view().is_large_and_unkept(new).unwrap());
+    node.unlink_for_all("old");
+    node.operate(unlink(InodeNumber::ROOT, "new", Held::Open))
+        .unwrap();
+    let history_rows = node.view().history_rows().unwrap();
+    let step = LogBody::FreeFile {
+        inode: new,
+        work_max: RECLAIM_WORK_MAX,
+    };
+
+    // The session may still have it open.
+    assert_eq!(node.view().unkept_deleted_file().unwrap(), None);
+    assert!(node.apply(step.clone()).effects.dead.is_empty());
+
+    node.answer_all(1, &[]);
+    assert_eq!(node.view().unkept_deleted_file().unwrap(), Some(new));
+    assert_eq!(node.apply(step).effects.dead.len(), 1);
+    assert_eq!(node.view().unkept_deleted_file().unwrap(), None);
+    assert_eq!(node.view().history_rows().unwrap(), history_rows);
+    assert_eq!(node.view().inode_count(), 2);
+    check_invariants(&node.view());
+}

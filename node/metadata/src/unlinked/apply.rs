@@ -514,6 +514,23 @@ pub(crate) fn free_unlinked(writer: &mut RowWriter, work_max: u32) -> Result<(),
     step.finish_step(done, "freeing unlinked inodes")
 }
 
+/// Applies [`crate::LogBody::FreeFile`].
+pub(crate) fn free_file(
+    writer: &mut RowWriter,
+    inode: InodeNumber,
+    work_max: u32,
+) -> Result<(), StorageFault> {
+    if let Some(record) = writer.get::<Unlinked>(&inode)?
+        && record.holds == 0
+        && record.since <= writer.summary.unlinked.marks.lowest()
+        && writer.contains::<UnlinkedQueue>(&(record.since, inode))?
+    {
+        writer.remove::<UnlinkedQueue>(&(record.since, inode));
+        writer.put_reclaimable(inode);
+    }
+    reclaim_step(writer, inode, work_max)
+}
+
 /// Frees inodes in `Reclaimable`.
 fn reclaim_ready(transaction: &mut Transaction) -> Result<(), Failure> {
     let max = transaction.extents_left as usize;

@@ -14,8 +14,11 @@ use crate::view::View;
 /// Maximum number of inodes that are examined to find a removed tree.
 const REMOVED_TREES_SOUGHT_MAX: usize = 64;
 
-/// Maximum number of deleted files whose sizes are added up for one query.
+/// Maximum number of deleted files whose sizes are looked up for one query.
 const DEPARTING_FILES_MAX: usize = 4096;
+
+/// The size from which a file is worth freeing out of turn.
+const LARGE_FILE_BYTES: u64 = if cfg!(test) { 100 } else { 1 << 20 };
 
 /// Unlinked inodes about which a session has not replied, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -162,6 +165,40 @@ impl View {
     /// Whether a [`crate::LogBody::FreeUnlinked`] has work to do.
     pub fn has_answered(&self) -> Result<bool, StorageFault> {
         self.has_queued(self.summary.unlinked.marks.lowest())
+    }
+
+    /// Whether the inode is a large file that no snapshot contains, so that freeing it returns space and adds
+    /// nothing to the history.
+    pub fn is_large_and_unkept(&self, inode: InodeNumber) -> Result<bool, StorageFault> {
+        let is_large = self.get::<Inodes>(&inode)?.is_some_and(|record| {
+            record.attributes.kind == FileKind::File && record.attributes.allocated_bytes >= LARGE_FILE_BYTES
+        });
+        if !is_large {
+            return Ok(false);
+        }
+        for snapshot in self.snapshots().rev() {
+            let record = self.get_at::<Inodes>(Some(snapshot), &inode)?;
+            if record.is_some_and(|record| self.summary.is_present(&record, snapshot.id)) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns such a file on which a [`crate::LogBody::FreeFile`] has work to do. Only the newest of the
+    /// deleted inodes are examined.
+    pub fn unkept_deleted_file(&self) -> Result<Option<InodeNumber>, StorageFault> {
+        let rows = self.layers.scan_down::<Unlinked>(KeyRange::ALL)?;
+        for row in rows.take(DEPARTING_FILES_MAX) {
+            let (inode, record) = row?;
+            if record.holds == 0
+                && record.since <= self.summary.unlinked.marks.lowest()
+                && self.is_large_and_unkept(inode)?
+            {
+                return Ok(Some(inode));
+            }
+        }
+        Ok(None)
     }
 
     /// Whether more than `count` unlinked inodes are queued for the replies of sessions, or to be freed.
