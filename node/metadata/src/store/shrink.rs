@@ -9,6 +9,7 @@
 
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use quorumfs_blocks::disk::within_quota;
 
@@ -25,8 +26,11 @@ const FILE_BYTES_MIN: u64 = 16 << 20;
 /// The most that a file without deleted rows takes per byte of its rows: pages may be half full, and redb
 /// doubles the file when it grows.
 const FILE_PER_ROW_BYTE: u64 = 5;
-/// The most that a copy takes per byte of its rows.
+/// The most that a copy usually takes per byte of its rows.
 const COPY_PER_ROW_BYTE: u64 = 2;
+/// For this time after a copy has failed, the next one needs a further free byte per byte of its rows. Each
+/// attempt may fill the disk, so one that cannot succeed must not be repeated at once.
+const FAILURE_TIME: Duration = Duration::from_secs(600);
 /// Even on a full disk, a copy must give back this much, and a quarter of the file.
 const GAIN_BYTES_MIN: u64 = 2 << 20;
 
@@ -39,7 +43,10 @@ pub(super) struct Shrinking {
     row_bytes_min: i64,
     /// The bytes that must be deleted before the next copy, because even a new file may have much slack.
     due_removal_bytes: i64,
-    copy: Option<Draft>,
+    /// The unfinished copy, or the reason why a flush has discarded it.
+    copy: Option<Result<Draft, StorageFault>>,
+    /// When recent copies have failed.
+    failures: Vec<Instant>,
     /// Whether a power failure could bring the replaced file back.
     has_new_name: bool,
 }
@@ -57,6 +64,12 @@ impl Shrinking {
     pub(super) fn note_growth(&mut self, bytes: i64) {
         self.row_bytes_min += bytes;
         self.due_removal_bytes += bytes.min(0);
+    }
+
+    /// Returns the number of copies that have failed within [`FAILURE_TIME`], and forgets the others.
+    fn count_failures(&mut self) -> u64 {
+        self.failures.retain(|at| at.elapsed() < FAILURE_TIME);
+        self.failures.len() as u64
     }
 }
 
@@ -95,14 +108,15 @@ impl MetadataStore {
         let occupied_bytes = file.blocks() * 512;
         let useful_bytes = occupied_bytes.saturating_sub(GAIN_BYTES_MIN.max(occupied_bytes / 4));
         let free_bytes = available_bytes(&self.path, 0, 0)?.saturating_sub(2 * LAST_BYTES);
-        let row_bytes_max = useful_bytes.min(free_bytes) / COPY_PER_ROW_BYTE;
-        let (base, known_bytes) = {
-            let shrinking = self.flushing.lock();
+        let (base, known_bytes, failures) = {
+            let mut shrinking = self.flushing.lock();
             if shrinking.due_removal_bytes > 0 {
                 return Ok(false);
             }
-            (self.base(), shrinking.row_bytes_min)
+            (self.base(), shrinking.row_bytes_min, shrinking.count_failures())
         };
+        let row_bytes_max =
+            (useful_bytes / COPY_PER_ROW_BYTE).min(free_bytes / (COPY_PER_ROW_BYTE + failures));
         if known_bytes.max(0) >= row_bytes_max as i64 {
             return Ok(false);
         }
@@ -119,11 +133,21 @@ impl MetadataStore {
     /// Blocks, and makes a flush wait.
     ///
     /// # Errors
-    /// Any [`StorageFault`]. The store is as before, and the next call begins again.
+    /// Any [`StorageFault`], also if a flush has needed the space of the copy. The store is as before, and
+    /// the next call begins again.
     pub fn shrink(&self, bytes_max: u64) -> Result<bool, StorageFault> {
         let mut shrinking = self.flushing.lock();
+        let copied = self.copy_slice(&mut shrinking, bytes_max);
+        if copied.is_err() {
+            shrinking.failures.retain(|at| at.elapsed() < FAILURE_TIME);
+            shrinking.failures.push(Instant::now());
+        }
+        copied
+    }
+
+    fn copy_slice(&self, shrinking: &mut Shrinking, bytes_max: u64) -> Result<bool, StorageFault> {
         let mut copy = match shrinking.copy.take() {
-            Some(copy) => copy,
+            Some(copy) => copy?,
             None => self.begin_copy()?,
         };
         let mut rows = Overlay::new();
@@ -139,7 +163,7 @@ impl MetadataStore {
         write_rows(&copy.database, &rows)?;
         copy.cursor = read.next;
         if copy.cursor.is_some() {
-            shrinking.copy = Some(copy);
+            shrinking.copy = Some(Ok(copy));
             return Ok(false);
         }
         sync_file(&copy.file.0)?;
@@ -152,6 +176,7 @@ impl MetadataStore {
             row_bytes_min: shrinking.row_bytes_min,
             due_removal_bytes: shrinking.row_bytes_min / 4,
             copy: None,
+            failures: Vec::new(),
             has_new_name: true,
         };
         self.adopt_corruption_of(base.database());
@@ -171,12 +196,13 @@ impl MetadataStore {
     }
 
     /// Writes a flush to the copy, if it then fits into the database too.
-    fn write_to_copy(&self, copy: &Draft, frozen: &Overlay) -> Result<(), StorageFault> {
+    fn write_to_copy(&self, copy: Draft, frozen: &Overlay) -> Result<Draft, StorageFault> {
         let copy_bytes = std::fs::metadata(&copy.file.0).map_or(u64::MAX, |file| file.len());
         let needed_bytes = written_bytes_max(frozen.row_count(), frozen.bytes(), copy_bytes);
         require_space(&self.path, frozen.bytes(), needed_bytes + LAST_BYTES)?;
         write_rows(&copy.database, frozen)?;
-        self.check_space(frozen)
+        self.check_space(frozen)?;
+        Ok(copy)
     }
 
     /// Prepares the flush of `frozen`, which gets the space of the copy if it needs that.
@@ -191,8 +217,8 @@ impl MetadataStore {
         }
         shrinking.rows_max = shrinking.rows_max.max(self.base().row_count()?);
         let copy = shrinking.copy.take();
-        shrinking.copy = copy.filter(|copy| self.write_to_copy(copy, frozen).is_ok());
-        if shrinking.copy.is_some() {
+        shrinking.copy = copy.map(|copy| self.write_to_copy(copy?, frozen));
+        if matches!(shrinking.copy, Some(Ok(_))) {
             Ok(())
         } else {
             self.check_space(frozen)

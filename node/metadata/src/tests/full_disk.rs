@@ -245,3 +245,27 @@ fn a_large_file_that_no_snapshot_contains_can_be_freed_out_of_turn() {
     assert_eq!(node.view().inode_count(), 2);
     check_invariants(&node.view());
 }
+
+#[test]
+fn a_copy_that_has_failed_is_not_repeated_with_the_same_space() {
+    let disk = SmallDisk::new();
+    let mut node = disk.node();
+    create_large(&mut node, "large", 120);
+    create_large(&mut node, "kept", 40);
+    flush(&node).unwrap();
+    node.unlink_for_all("large");
+    node.reclaim(1024);
+    flush(&node).unwrap();
+    disk.leave(4 << 20);
+    assert!(node.store.has_space_to_shrink().unwrap());
+
+    disk.leave(64 << 10);
+    assert!(matches!(
+        node.store.shrink(2 << 20),
+        Err(StorageFault::NoSpace { .. })
+    ));
+    disk.leave(4 << 20);
+    assert!(!node.store.has_space_to_shrink().unwrap());
+    disk.leave(6 << 20);
+    assert!(node.store.has_space_to_shrink().unwrap());
+}
