@@ -213,7 +213,9 @@ impl SnapshotKeeper {
     fn is_release_overdue(&self, rounds: &mut Rounds) -> anyhow::Result<bool> {
         let view = self.context.view();
         let (through, since) = rounds.unreleased.unwrap_or((view.index(), Instant::now()));
-        let is_unreleased = view.freeing(through)? == Freeing::InFlight || view.has_silent_holder()?;
+        // While the history is full, the files wait for no session.
+        let is_unreleased = (view.freeing(through)? == Freeing::InFlight && !self.space.is_history_full())
+            || view.has_silent_holder()?;
         rounds.unreleased = is_unreleased.then_some((through, since));
         Ok(is_unreleased && OVERDUE.contains(&since.elapsed()))
     }
