@@ -273,6 +273,12 @@ impl LogStore {
         self.0.shared.counters.disk_full.load(Ordering::Relaxed)
     }
 
+    /// Records whether a received snapshot waits for the log, which may then take the last space of the disk.
+    pub fn set_delays_snapshot(&self, delays: bool) {
+        let counters = &self.0.shared.counters;
+        counters.delays_snapshot.store(delays, Ordering::Relaxed);
+    }
+
     /// Whether appended entries will be written as soon as there is space.
     pub fn is_healthy(&self) -> bool {
         self.healthy().is_ok()

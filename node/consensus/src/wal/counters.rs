@@ -21,6 +21,8 @@ pub struct Counters {
     pub reserve_held: AtomicBool,
     /// Whether the writer waits for space on the disk.
     pub disk_full: AtomicBool,
+    /// Whether a received snapshot waits for the log.
+    pub delays_snapshot: AtomicBool,
 }
 
 impl Counters {

@@ -87,6 +87,9 @@ pub enum Purpose {
     Growth,
     /// Opening the log: the file may take the last space of the disk.
     Opening,
+    /// Growth while a received snapshot waits for the log. The file may take the last space too, because the
+    /// metadata for which that was left is about to be replaced. It is as small as possible.
+    Installation,
 }
 
 /// The directory of the log.
@@ -219,12 +222,18 @@ impl WalDirectory {
             let reserve = OpenOptions::new().read(true).write(true).open(path)?;
             return Ok((reserve, self.file_bytes));
         }
-        let small_bytes = SMALL_FILE_BYTES.min(self.file_bytes).max(needed_bytes);
+        let small_bytes = if purpose == Purpose::Installation {
+            needed_bytes + CONTINUED_BYTES_MIN
+        } else {
+            SMALL_FILE_BYTES.min(self.file_bytes).max(needed_bytes)
+        };
         let small = match purpose {
             Purpose::Growth if !self.must_take_metadata_space(small_bytes)? => {
                 self.allocate_leaving_space(path, small_bytes)
             }
-            Purpose::Growth | Purpose::Opening => allocate(&Disk::of(&self.path)?, path, small_bytes),
+            Purpose::Growth | Purpose::Opening | Purpose::Installation => {
+                allocate(&Disk::of(&self.path)?, path, small_bytes)
+            }
         };
         Ok((small?, small_bytes))
     }

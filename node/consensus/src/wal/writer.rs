@@ -366,10 +366,12 @@ impl WalWriter {
                 previous_bytes: self.open.offset,
                 ..self.written.clone()
             };
-            match self
-                .directory
-                .create(sequence, &start, bytes_min, Purpose::Growth)
-            {
+            let purpose = if self.shared.counters.delays_snapshot.load(Ordering::Relaxed) {
+                Purpose::Installation
+            } else {
+                Purpose::Growth
+            };
+            match self.directory.create(sequence, &start, bytes_min, purpose) {
                 Err(WalError::Io { error, .. }) if error.kind() == ErrorKind::StorageFull => {
                     self.wait_for_space();
                     self.purge_meanwhile(first_entry)?;
