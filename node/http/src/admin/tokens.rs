@@ -351,7 +351,14 @@ async fn store_token(
 
 /// Removes the white space that a form or a paste has left around a path. A final slash keeps that of a name.
 pub(super) fn typed(path: Option<String>) -> Option<String> {
-    path.map(|path| path.trim().to_string())
+    // A blank path must not become the root, which would give a token all files.
+    path.map(|path| {
+        if path.trim().is_empty() {
+            path
+        } else {
+            path.trim().to_string()
+        }
+    })
 }
 
 /// Parses a path with or without slashes around it.
