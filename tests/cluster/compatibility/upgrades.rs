@@ -240,7 +240,7 @@ impl OldCredentials {
         let [plain, owned] = [None, Some("7:8")].map(|owner| {
             create_token(
                 http,
-                json!({"name": "old", "scope": "read", "s3": true, "owner": owner}),
+                json!({"name": "old", "scope": "read", "s3": true, "directory": "/", "owner": owner}),
             )
         });
         let link = http
