@@ -87,7 +87,11 @@ fn the_admin_command_asks_and_changes_a_cluster() {
     let absent = cluster.quorumfs(&[1], &["get", "a b"]);
     assert_eq!(absent.status.code(), Some(2));
     assert!(text(&absent.stderr).contains("does not exist"));
-    assert_eq!(said(&["members"]).lines().count(), 5);
+    let members = said(&["members"]);
+    assert!(
+        members.lines().count() == 6 && members.contains("\nsurvives now: "),
+        "{members}"
+    );
     assert!(said(&["completions", "bash"]).contains("quorumfs"));
     assert!(said(&["audit"]).contains("Nodes with the same metadata"));
     let directory = mount.directory().to_str().expect("UTF-8");
