@@ -1,4 +1,5 @@
-//! A cluster that the previous release has created with `--layout hashed` converts itself to a layout table.
+//! A cluster that 0.5.0 has created with `--layout hashed` converts itself to a layout table. No later
+//! release creates one. [`super::archives`] converts the clusters of the first releases, which had no table.
 
 use std::path::PathBuf;
 
@@ -7,18 +8,20 @@ use quorumfs_tests::healing::{ask, assert_same_metadata};
 use quorumfs_tests::{Cluster, Sandbox, tree};
 use serde_json::Value;
 
-use super::upgrades::{PREVIOUS, fill, mount_old, start_old};
+use super::upgrades::{fill, mount_old, start_old};
 
-/// Fills a hashed cluster of the previous release, and stops it. Returns it and a copy of its directory
-/// `tree`.
+/// The last release that creates hashed clusters. `scripts/test.sh soak` builds it.
+const HASHING: &str = "081ef2f";
+
+/// Fills a hashed cluster and stops it. Returns it and a copy of its directory `tree`.
 fn stopped_hashed_cluster(sandbox: &Sandbox, nodes: usize) -> (Cluster<'_>, PathBuf) {
     let mut builder = Cluster::builder(sandbox).nodes(nodes).for_faults();
     for slot in 1..=nodes {
         builder = builder.variable(slot, "QUORUMFS_LAYOUT", "hashed");
     }
     let cluster = builder.build();
-    start_old(&cluster, PREVIOUS);
-    let original = fill(sandbox, &mount_old(&cluster, PREVIOUS));
+    start_old(&cluster, HASHING);
+    let original = fill(sandbox, &mount_old(&cluster, HASHING));
     cluster.wait_at_rest();
     assert_eq!(layout(&cluster)["enabled"], false);
     cluster.kill_all();
@@ -38,6 +41,7 @@ fn wait_converted(cluster: &Cluster<'_>) {
 }
 
 #[test]
+#[ignore = "builds another release; `scripts/test.sh soak` runs it"]
 fn conversion_applies_the_settings_that_are_safe() {
     let sandbox = Sandbox::light("hashed-settings");
     let (cluster, original) = stopped_hashed_cluster(&sandbox, 3);
@@ -63,6 +67,7 @@ fn conversion_applies_the_settings_that_are_safe() {
 }
 
 #[test]
+#[ignore = "builds another release; `scripts/test.sh soak` runs it"]
 fn dead_member_delays_conversion_until_it_is_removed() {
     for nodes in [3, 5] {
         let sandbox = Sandbox::light(&format!("hashed-removal-{nodes}"));
