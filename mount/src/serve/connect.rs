@@ -72,6 +72,7 @@ pub(super) async fn connect(
         ),
         (connected, _) => connected.context("cannot mount")?,
     };
+    tracing::info!("connected to the cluster");
     let building = build(request, client.clone(), further, machine);
     let built = unless_silent(&client, request, building).await;
     if built.is_err() {

@@ -216,8 +216,8 @@ fn mount_gives_up_on_outage_during_startup() {
     command.arg(cluster.members()).arg(&place);
     command.args(["--foreground", "-o", "mount-timeout=10"]);
     let mut late = ManagedProcess::start("late mount", command, &sandbox.log_path("late"));
-    wait_for("its session is open", HANG, || {
-        late.log().contains("opened a session")
+    wait_for("it is connected", HANG, || {
+        late.log().contains("connected to the cluster")
     });
     cluster.kill_all();
     assert!(!is_mounted(&place), "the lease has not delayed the mount");
