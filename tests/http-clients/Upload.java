@@ -20,6 +20,9 @@ import okhttp3.OkHttpClient;
 import okhttp3.Protocol;
 import okhttp3.Request;
 import okhttp3.RequestBody;
+import okhttp3.Response;
+import okhttp3.internal.http2.ErrorCode;
+import okhttp3.internal.http2.StreamResetException;
 
 public class Upload {
     static OkHttpClient client(String name) throws Exception {
@@ -46,6 +49,20 @@ public class Upload {
             .build();
     }
 
+    // Debian's OkHttp 3.13 may use the window of a new connection before it has acknowledged it, whatever the
+    // response would be. Only that violation of the protocol is tried again.
+    static Response send(OkHttpClient client, Request request) throws IOException {
+        for (var attempt = 1; ; attempt++) {
+            try {
+                return client.newCall(request).execute();
+            } catch (StreamResetException reset) {
+                if (reset.errorCode != ErrorCode.FLOW_CONTROL_ERROR || attempt == 3) {
+                    throw reset;
+                }
+            }
+        }
+    }
+
     public static void main(String[] arguments) throws Exception {
         var client = client(arguments[0]);
         for (var line : new BufferedReader(new InputStreamReader(System.in)).lines().toList()) {
@@ -56,7 +73,7 @@ public class Upload {
                 var parts = header.split(": ", 2);
                 request.header(parts[0], parts[1]);
             }
-            try (var response = client.newCall(request.build()).execute()) {
+            try (var response = send(client, request.build())) {
                 response.body().bytes();
                 System.out.println(response.code() + (response.protocol() == Protocol.HTTP_2 ? " 2" : " 1.1"));
             } catch (IOException error) {
