@@ -273,12 +273,6 @@ impl LogStore {
         self.0.shared.counters.disk_full.load(Ordering::Relaxed)
     }
 
-    /// Records whether a received snapshot waits for the log, which may then take the last space of the disk.
-    pub fn set_delays_snapshot(&self, delays: bool) {
-        let counters = &self.0.shared.counters;
-        counters.delays_snapshot.store(delays, Ordering::Relaxed);
-    }
-
     /// Whether appended entries will be written as soon as there is space.
     pub fn is_healthy(&self) -> bool {
         self.healthy().is_ok()
@@ -500,6 +494,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let vote = *vote;
         self.notify_vote_observer(VoteStep::Saving(&vote));
         let start = Instant::now();
+        let is_waiting = &self.0.shared.counters.vote_waits;
+        is_waiting.store(true, Ordering::Relaxed);
+        scopeguard::defer! { is_waiting.store(false, Ordering::Relaxed); }
         self.queue(0, Operation::Vote { vote, flushed }, |memory, _| {
             memory.vote = Some(vote);
             Ok(())

@@ -223,11 +223,6 @@ impl Consensus {
                 meta,
                 snapshot: SnapshotData::Received(Box::new(received)),
             };
-            // openraft first saves a new vote, behind entries that may wait for the space that only this
-            // installation frees.
-            let is_new_vote = vote != self.0.watched.borrow_watched().vote;
-            self.0.log.set_delays_snapshot(is_new_vote);
-            scopeguard::defer! { self.0.log.set_delays_snapshot(false); }
             let answer = self.0.raft.install_full_snapshot(vote, snapshot).await;
             Ok(to_wire(&answer.map_err(stopped)?))
         })

@@ -21,8 +21,8 @@ pub struct Counters {
     pub reserve_held: AtomicBool,
     /// Whether the writer waits for space on the disk.
     pub disk_full: AtomicBool,
-    /// Whether a received snapshot waits for the log.
-    pub delays_snapshot: AtomicBool,
+    /// Whether a vote waits to be written.
+    pub vote_waits: AtomicBool,
 }
 
 impl Counters {

@@ -87,9 +87,10 @@ pub enum Purpose {
     Growth,
     /// Opening the log: the file may take the last space of the disk.
     Opening,
-    /// Growth while a received snapshot waits for the log. The file may take the last space too, because the
-    /// metadata for which that was left is about to be replaced. It is as small as possible.
-    Installation,
+    /// Growth while a vote waits behind earlier entries. Until the vote is written, openraft neither purges nor
+    /// installs a snapshot, so nothing would free space. The file may take the last space too, and is as small
+    /// as possible.
+    Vote,
 }
 
 /// The directory of the log.
@@ -222,7 +223,7 @@ impl WalDirectory {
             let reserve = OpenOptions::new().read(true).write(true).open(path)?;
             return Ok((reserve, self.file_bytes));
         }
-        let small_bytes = if purpose == Purpose::Installation {
+        let small_bytes = if purpose == Purpose::Vote {
             needed_bytes + CONTINUED_BYTES_MIN
         } else {
             SMALL_FILE_BYTES.min(self.file_bytes).max(needed_bytes)
@@ -231,7 +232,7 @@ impl WalDirectory {
             Purpose::Growth if !self.must_take_metadata_space(small_bytes)? => {
                 self.allocate_leaving_space(path, small_bytes)
             }
-            Purpose::Growth | Purpose::Opening | Purpose::Installation => {
+            Purpose::Growth | Purpose::Opening | Purpose::Vote => {
                 allocate(&Disk::of(&self.path)?, path, small_bytes)
             }
         };

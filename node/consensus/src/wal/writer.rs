@@ -366,8 +366,8 @@ impl WalWriter {
                 previous_bytes: self.open.offset,
                 ..self.written.clone()
             };
-            let purpose = if self.shared.counters.delays_snapshot.load(Ordering::Relaxed) {
-                Purpose::Installation
+            let purpose = if self.shared.counters.vote_waits.load(Ordering::Relaxed) {
+                Purpose::Vote
             } else {
                 Purpose::Growth
             };
