@@ -101,7 +101,7 @@
 //! # Layers
 //!
 //! [`server`] builds and connects the node's components. [`grpc`] exposes them to mounts and peers, and
-//! [`quorumfs_node_http`] to administrators; both reach them through [`quorumfs_node_core`]. The components,
+//! [`quorumfs_node_http`] to administrators; both reach them through [`quorumfs_node_shared`]. The components,
 //! and all decisions about data and metadata, belong in
 //! [`quorumfs_node_cluster`] and [`quorumfs_node_leader`].
 //!

@@ -50,10 +50,10 @@ use quorumfs_node_cluster::config::{ADDRESS_FILE, Config};
 use quorumfs_node_cluster::membership::bootstrap::find_membership;
 use quorumfs_node_cluster::membership::formats::{LOG_DIRECTORY, METADATA_FILE};
 use quorumfs_node_cluster::membership::rejoin::{OwnHistory, RejoinRequest, StateDiscarded};
-use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::connections::{PublicCertificate, Tls};
 use quorumfs_node_gateway::files::ClientHandle;
 use quorumfs_node_leader::leases::Leases;
+use quorumfs_node_shared::node::{Components, Node};
 use quorumfs_node_storage::Disks;
 use quorumfs_runtime::Tasks;
 

@@ -5,8 +5,8 @@ use quorumfs_node_gateway::files::BackupFacts;
 use quorumfs_proto::InodeNumber;
 
 use super::public_buckets::public_buckets;
-use quorumfs_node_core::filesystem_id::filesystem_id;
-use quorumfs_node_core::node::Node;
+use quorumfs_node_shared::filesystem_id::filesystem_id;
+use quorumfs_node_shared::node::Node;
 
 /// Returns the facts for a backup of the directory `top`, once this node has applied all that is committed.
 pub async fn backup_facts(node: &Node, top: InodeNumber) -> Option<BackupFacts> {

@@ -13,8 +13,8 @@ pub mod status;
 pub mod stopping;
 
 use quorumfs_node_cluster::health::Outage;
-use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_shared::node::{Components, Node};
 
 /// Returns the node's components, or 503 if it is still starting.
 fn parts(node: &Node) -> Result<&Components, ApiError> {

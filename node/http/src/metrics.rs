@@ -15,12 +15,12 @@ use axum::response::Response;
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 
-use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::connections::{Activity, Requester};
 use quorumfs_node_gateway::s3::syntax::operation::Operation;
 use quorumfs_node_leader::metrics::Metrics;
 use quorumfs_node_leader::metrics::clients::{Client, Work};
 use quorumfs_node_leader::metrics::kinds::Endpoint;
+use quorumfs_node_shared::node::Node;
 
 /// Adds a layer to `router` that records its requests in the metrics of `node`.
 pub fn with_request_metrics(router: Router, node: &Node) -> Router {

@@ -7,7 +7,7 @@ use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_node_gateway::s3::syntax::access_settings::PublicAccessBlock;
 use quorumfs_proto::{InodeNumber, Name, XattrName};
 
-use quorumfs_node_core::node::Node;
+use quorumfs_node_shared::node::Node;
 
 /// Returns the path and the state of each public bucket, ordered by path.
 pub fn public_buckets(view: &View) -> Vec<(Vec<Name>, StatusPublicBucket)> {

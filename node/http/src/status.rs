@@ -6,7 +6,7 @@ use quorumfs_proto::Member;
 
 use super::public_buckets::public_buckets;
 use quorumfs_consensus::Role;
-use quorumfs_node_core::node::{Node, OPEN_WARNING};
+use quorumfs_node_shared::node::{Node, OPEN_WARNING};
 
 /// Returns the status, except for the fields that the gateway adds.
 pub fn status(node: &Node, s3_endpoint: Option<String>) -> StatusReport {

@@ -25,8 +25,8 @@ use super::connections::{
 use futures::{Stream, StreamExt as _, stream};
 use quorumfs_metadata::machines::Held;
 use quorumfs_metadata::{MountToken, TokenId, View};
-use quorumfs_node_core::node::{Components, NodeHandle};
-use quorumfs_node_core::sightings::key_of;
+use quorumfs_node_shared::node::{Components, NodeHandle};
+use quorumfs_node_shared::sightings::key_of;
 use quorumfs_proto::InodeNumber;
 use quorumfs_proto::lease::{OtherNames, Recall, RecallScope};
 use quorumfs_runtime::tls::REVOKED;
@@ -34,10 +34,10 @@ use quorumfs_wire::calls::ReplyStream;
 use quorumfs_wire::{MountGrant, Owner, mount_token};
 use tonic::{Request, Status};
 
-use quorumfs_node_core::filesystem_id::filesystem_id;
-use quorumfs_node_core::identities::keeper::enforce_revocations;
-use quorumfs_node_core::roles::Role;
-use quorumfs_node_core::token_text::TokenText;
+use quorumfs_node_shared::filesystem_id::filesystem_id;
+use quorumfs_node_shared::identities::keeper::enforce_revocations;
+use quorumfs_node_shared::roles::Role;
+use quorumfs_node_shared::token_text::TokenText;
 
 const REMEDY: &str = "get a new one with `quorumfs token create NAME --mount`";
 

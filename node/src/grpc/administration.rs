@@ -17,7 +17,7 @@ use quorumfs_node_leader::{backups, mounts};
 use quorumfs_proto::{ClientResponse, FsError, Refusal};
 use quorumfs_wire::{AdminReply, MountContact};
 
-use quorumfs_node_core::node::{Components, Node};
+use quorumfs_node_shared::node::{Components, Node};
 
 /// Carries out `request`, which another member has validated and forwarded.
 pub(super) async fn execute(node: &Node, parts: &Components, request: AdminRequest) -> AdminResult {

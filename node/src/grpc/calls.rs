@@ -21,12 +21,12 @@ use tracing::error;
 
 use super::access::{Caller, Confinement};
 use super::tickets::TicketKey;
-use quorumfs_node_core::node::{Components, Node};
-use quorumfs_node_core::roles::Role;
 use quorumfs_node_leader::call_stream::CallStream;
 use quorumfs_node_leader::leases::LeaseCall;
 use quorumfs_node_leader::metrics::CountedCommand;
 use quorumfs_node_leader::metrics::kinds::OperationKind;
+use quorumfs_node_shared::node::{Components, Node};
+use quorumfs_node_shared::roles::Role;
 
 /// Maximum number of unlinked inodes that a session is queried about in one response.
 const UNLINKED_ASKED_MAX: usize = 2048;

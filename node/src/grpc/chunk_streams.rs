@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use futures::{Stream, StreamExt as _};
 use quorumfs_client::OwnNode;
-use quorumfs_node_core::node::{Node, NodeHandle};
-use quorumfs_node_core::roles::Role;
+use quorumfs_node_shared::node::{Node, NodeHandle};
+use quorumfs_node_shared::roles::Role;
 use quorumfs_proto::NodeId;
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 use quorumfs_wire::calls::{ReplyStream, Reports, answer_calls};

@@ -19,10 +19,10 @@ use quorumfs_metadata::View;
 use quorumfs_node_cluster::replication::messages::{
     get_error, get_response, place_response, put_status, requested_range,
 };
-use quorumfs_node_core::node::Components;
 use quorumfs_node_leader::metrics::kinds::OperationKind;
 use quorumfs_node_leader::read::ReadPath;
 use quorumfs_node_leader::write::PutError;
+use quorumfs_node_shared::node::Components;
 use quorumfs_node_storage::{Disks, Store};
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;

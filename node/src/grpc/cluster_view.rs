@@ -8,8 +8,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorumfs_node_core::node::{Components, NodeHandle};
 use quorumfs_node_leader::call_stream::Notice;
+use quorumfs_node_shared::node::{Components, NodeHandle};
 use quorumfs_proto::layout::{Layout, LayoutTable, Slot};
 use quorumfs_wire::{ClusterView, GroupUpdate};
 use tokio::sync::mpsc::{Sender, WeakSender};

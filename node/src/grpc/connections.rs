@@ -30,8 +30,8 @@ use tracing::warn;
 
 use self::slots::{NEWCOMERS_MAX, Slot, Slots, User};
 use quorumfs_node_cluster::logging::RecentMessages;
-use quorumfs_node_core::roles::{NODE_URI, Role, role_of};
 use quorumfs_node_leader::client_connection::ClientConnection;
+use quorumfs_node_shared::roles::{NODE_URI, Role, role_of};
 use quorumfs_proto::machine::{self, Machine};
 use quorumfs_runtime::processes::socket_owner;
 use quorumfs_runtime::tls::{Certificates, ClientCertificate, IdentityFiles, Port, REVOKED};

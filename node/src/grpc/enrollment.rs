@@ -14,9 +14,9 @@ use quorumfs_metadata::TokenId;
 use quorumfs_metadata::identities::{Credentials, Identities};
 use quorumfs_metadata::machines::Held;
 use quorumfs_node_cluster::replication::Context;
-use quorumfs_node_core::sightings;
 use quorumfs_node_gateway::connections::ClientAddress;
 use quorumfs_node_gateway::files::error::ErrorCode;
+use quorumfs_node_shared::sightings;
 use quorumfs_proto::Sha256;
 use quorumfs_runtime::tls::issue::{CERTIFICATE_DAYS, Subject};
 use quorumfs_runtime::tls::{Certificates, fingerprint};
@@ -26,9 +26,9 @@ use quorumfs_wire::{AuthorityReply, AuthorityRequest, RedeemReply, RedeemRequest
 use tonic::{Request, Response, Status};
 
 use super::Rpc;
-use quorumfs_node_core::identities::rules::{self, IdentityError};
-use quorumfs_node_core::identities::{certificates, store};
-use quorumfs_node_core::node::{Node, NodeHandle};
+use quorumfs_node_shared::identities::rules::{self, IdentityError};
+use quorumfs_node_shared::identities::{certificates, store};
+use quorumfs_node_shared::node::{Node, NodeHandle};
 
 /// In each period, a node serves this many attempts from each of this many addresses.
 const PERIOD: Duration = Duration::from_secs(10);

@@ -26,9 +26,9 @@ use super::calls;
 use super::chunk_streams::ChunkStreams;
 use super::cluster_view;
 use super::connections::{connection_of, reports_for};
-use quorumfs_node_core::filesystem_id::filesystem_id;
-use quorumfs_node_core::node::{Components, Node, NodeHandle};
 use quorumfs_node_leader::call_stream::{CALLS_PER_STREAM_MAX, CallStream, Notice, Occasion};
+use quorumfs_node_shared::filesystem_id::filesystem_id;
+use quorumfs_node_shared::node::{Components, Node, NodeHandle};
 
 /// Interval at which open streams notice that a token has expired, or that the free space has changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -31,7 +31,7 @@ use quorumfs_metadata::level;
 use quorumfs_node_cluster::membership::changes::{ChangeError, IfSilent};
 use quorumfs_node_cluster::membership::identity::Membership;
 use quorumfs_node_cluster::replication::lost::LostChunks;
-use quorumfs_node_core::node::{Components, Node, NodeHandle};
+use quorumfs_node_shared::node::{Components, Node, NodeHandle};
 use quorumfs_node_status::metrics::links::{self, slow_links};
 
 /// The error that peers get while this node starts. It omits the reason, which might quote an error from

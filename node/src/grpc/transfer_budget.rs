@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use quorumfs_flow::BULK_BYTES_MIN;
 use quorumfs_node_cluster::replication::outbox::OutboxPlace;
-use quorumfs_node_core::node::NodeHandle;
+use quorumfs_node_shared::node::NodeHandle;
 use quorumfs_wire::PutChunkRequest;
 use quorumfs_wire::calls::Admission;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

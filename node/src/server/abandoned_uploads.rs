@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
-use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::Gateway;
 use quorumfs_node_gateway::s3::AbandonedUploads;
+use quorumfs_node_shared::node::Node;
 use quorumfs_runtime::{Step, StepResult};
 
 const INTERVAL: Duration = Duration::from_secs(3600);

@@ -35,7 +35,7 @@ use quorumfs_node_storage::{DiskManager, Mover};
 use tokio::sync::{Mutex, mpsc};
 use tracing::{debug, warn};
 
-use quorumfs_node_core::node::{Components, Node};
+use quorumfs_node_shared::node::{Components, Node};
 
 /// What exists once the stores are open and Raft runs.
 pub(super) struct OpenState {
@@ -113,7 +113,7 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
         snapshots: snapshots.clone(),
     });
     eviction::start(&calls);
-    quorumfs_node_core::identities::keeper::start(&calls);
+    quorumfs_node_shared::identities::keeper::start(&calls);
     node.sightings().start(context);
 
     Components {

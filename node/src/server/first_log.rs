@@ -8,7 +8,7 @@ use quorumfs_consensus::Timings;
 use quorumfs_consensus::{Consensus, ConsensusError};
 use quorumfs_node_cluster::config::Config;
 use quorumfs_node_cluster::membership::identity::Membership;
-use quorumfs_node_core::node::Node;
+use quorumfs_node_shared::node::Node;
 use quorumfs_runtime::{Step, StepResult};
 
 /// Interval at which a new node checks whether its log has been initialized.

@@ -26,7 +26,6 @@ use crate::grpc::enrollment::EnrollmentService;
 use crate::grpc::filesystem::FileSystemService;
 use crate::grpc::peer::PeerService;
 use quorumfs_node_cluster::config::Config;
-use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::connections::{self, Limits, ReceiveBuffer, Tls};
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::{ClientHandle, Gateway, RestState};
@@ -40,6 +39,7 @@ use quorumfs_node_http::metrics::{with_request_metrics, with_s3_metrics};
 use quorumfs_node_http::public_buckets::current_public_buckets;
 use quorumfs_node_http::stopping::until_stopping;
 use quorumfs_node_http::{admin, pages, status};
+use quorumfs_node_shared::node::Node;
 use quorumfs_runtime::tls::Certificates;
 
 /// The gRPC flow-control windows. With the defaults, 1 MiB messages reach only half the throughput

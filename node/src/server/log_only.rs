@@ -17,7 +17,7 @@ use quorumfs_consensus::{Consensus, ConsensusError, ConsensusOptions};
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::{MetadataOptions, MetadataStore, Position};
 use quorumfs_node_cluster::membership::rejoin::StateDiscarded;
-use quorumfs_node_core::node::Node;
+use quorumfs_node_shared::node::Node;
 use quorumfs_runtime::directories::if_exists;
 
 /// File name of the empty placeholder database that is used instead of the lost metadata.

@@ -14,8 +14,8 @@ use tracing::info;
 use quorumfs_node_cluster::config::Config;
 use quorumfs_node_cluster::membership::credential;
 use quorumfs_node_cluster::replication::Context;
-use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::{ClientHandle, filesystem_options};
+use quorumfs_node_shared::node::Node;
 use quorumfs_runtime::{Step, StepResult};
 
 use crate::grpc::chunk_streams::ChunkStreams;

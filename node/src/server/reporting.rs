@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorumfs_api::history::Sample;
 use quorumfs_node_cluster::replication::report::MemberState;
-use quorumfs_node_core::node::{Components, Node};
+use quorumfs_node_shared::node::{Components, Node};
 use quorumfs_node_status::history::{SAMPLE_INTERVAL_S, Situation};
 use quorumfs_node_status::members::hosts;
 use quorumfs_node_status::metrics::summary;

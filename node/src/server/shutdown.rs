@@ -5,9 +5,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use quorumfs_node_cluster::administration::{AdminRequest, ask_leader};
-use quorumfs_node_core::node::Node;
 use quorumfs_node_leader::mounts::STOP_GRACE;
 use quorumfs_node_leader::sessions::living_mounts;
+use quorumfs_node_shared::node::Node;
 
 /// Maximum time to wait for Raft to shut down, after the services have been told to stop.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);

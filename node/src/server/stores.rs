@@ -16,7 +16,7 @@ use quorumfs_node_cluster::membership::formats::{
 };
 use quorumfs_node_cluster::membership::identity::DataDirectory;
 use quorumfs_node_cluster::membership::rejoin::StateDiscarded;
-use quorumfs_node_core::node::Node;
+use quorumfs_node_shared::node::Node;
 use quorumfs_node_storage::{DiskManager, Disks, Owner, first_marked};
 use quorumfs_runtime::tls::Certificates;
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-#[path = "../../../node/volumes/src/request.rs"]
+#[path = "../../../node/cli/volumes/src/request.rs"]
 mod request;
 use request::Request;
 

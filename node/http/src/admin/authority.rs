@@ -26,9 +26,9 @@ use utoipa_axum::routes;
 use super::leader::confirmed_view;
 use super::{RequestBody, parts};
 use crate::authorization::machine_of;
-use quorumfs_node_core::identities::rules::{self, IdentityError};
-use quorumfs_node_core::identities::{keeper, store};
-use quorumfs_node_core::node::Node;
+use quorumfs_node_shared::identities::rules::{self, IdentityError};
+use quorumfs_node_shared::identities::{keeper, store};
+use quorumfs_node_shared::node::Node;
 
 /// Returns the response to a change of the identities that has failed.
 pub(super) fn not_changed(error: IdentityError) -> ApiError {

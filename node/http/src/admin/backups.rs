@@ -27,9 +27,9 @@ use utoipa_axum::routes;
 use super::leader::{call_leader, confirmed_view, key_and_view};
 use super::provenance::Creator;
 use super::{RequestBody, parts, refusal, tokens};
-use quorumfs_node_core::filesystem_id::filesystem_id;
-use quorumfs_node_core::node::{Components, Node};
-use quorumfs_node_core::token_text::{TokenText, parse_token_id};
+use quorumfs_node_shared::filesystem_id::filesystem_id;
+use quorumfs_node_shared::node::{Components, Node};
+use quorumfs_node_shared::token_text::{TokenText, parse_token_id};
 
 /// Maximum size of a stored error, which becomes part of the status and of notifications.
 const ERROR_BYTES_MAX: usize = 500;

@@ -28,9 +28,9 @@ use super::authority::{invalid, not_changed, view_of, with_tls};
 use super::leader::confirmed_view;
 use super::provenance::{Creator, creators};
 use super::{RequestBody, parts};
-use quorumfs_node_core::identities::rules::{self, IdentityError, refuse};
-use quorumfs_node_core::identities::{certificates, keeper, store, theft};
-use quorumfs_node_core::node::{Components, Node};
+use quorumfs_node_shared::identities::rules::{self, IdentityError, refuse};
+use quorumfs_node_shared::identities::{certificates, keeper, store, theft};
+use quorumfs_node_shared::node::{Components, Node};
 
 pub(super) fn routes() -> super::Routes {
     super::Routes::new()

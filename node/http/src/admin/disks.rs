@@ -11,9 +11,9 @@ use utoipa_axum::routes;
 
 use super::{RequestBody, parts};
 use quorumfs_node_cluster::config::disk_path;
-use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
+use quorumfs_node_shared::node::Node;
 use quorumfs_node_storage::DiskError;
 
 pub(super) fn routes() -> super::Routes {

@@ -18,9 +18,9 @@ use super::leader::call_leader;
 use super::{RequestBody, blocking, parts};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_cluster::integrity::repair::verify::VerifyError;
-use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
+use quorumfs_node_shared::node::Node;
 
 /// The maximum length of a decoded path (Linux's PATH_MAX).
 const PATH_BYTES_MAX: usize = 4096;

@@ -13,9 +13,9 @@ use tokio::sync::watch;
 use utoipa_axum::routes;
 
 use super::parts;
-use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::ClientHandle;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
+use quorumfs_node_shared::node::Node;
 use quorumfs_node_status::members::node_view;
 
 pub(super) fn routes() -> super::Routes {

@@ -24,8 +24,8 @@ use super::{RequestBody, parts};
 use quorumfs_consensus::transport::ClusterSecret;
 use quorumfs_node_cluster::integrity::sweep::DeleteError;
 use quorumfs_node_cluster::replication::recovery::{OfferError, OfferOutcome};
-use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
+use quorumfs_node_shared::node::Node;
 
 /// Header with the SHA-256 of the body, in hexadecimal.
 const SHA256_HEADER: &str = "x-content-sha256";

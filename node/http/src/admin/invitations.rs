@@ -30,10 +30,10 @@ use super::authority::{invalid, not_changed, with_tls};
 use super::leader::confirmed_view;
 use super::provenance::{Creator, creators};
 use super::{RequestBody, Urls, parts, refusal, token_views, tokens};
-use quorumfs_node_core::identities::{rules, store};
-use quorumfs_node_core::node::Node;
-use quorumfs_node_core::people;
-use quorumfs_node_core::token_text::{TokenText, parse_token_id};
+use quorumfs_node_shared::identities::{rules, store};
+use quorumfs_node_shared::node::Node;
+use quorumfs_node_shared::people;
+use quorumfs_node_shared::token_text::{TokenText, parse_token_id};
 
 const DEFAULT_SECONDS: u64 = 86_400;
 const SECONDS_MAX: u64 = 366 * 86_400;

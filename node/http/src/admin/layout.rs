@@ -22,9 +22,9 @@ use super::{RequestBody, parts};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_cluster::config::{check_weight, check_zone};
 use quorumfs_node_cluster::replication::report::encode_disk;
-use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
+use quorumfs_node_shared::node::{Components, Node};
 use quorumfs_node_status::members::disk_summary;
 
 pub(super) fn routes() -> super::Routes {

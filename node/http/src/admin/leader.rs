@@ -11,7 +11,7 @@ use quorumfs_wire::AdminReply;
 
 use super::{current_view, parts};
 use crate::no_leader;
-use quorumfs_node_core::node::{Components, Node};
+use quorumfs_node_shared::node::{Components, Node};
 
 /// Delay between attempts while leadership changes.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);

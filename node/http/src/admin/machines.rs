@@ -14,8 +14,8 @@ use quorumfs_api::access::{MountState, MountView};
 use quorumfs_api::errors;
 use quorumfs_api::machines::{FenceReport, MachineView, is_same_host, select};
 use quorumfs_node_cluster::administration::AdminRequest;
-use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
+use quorumfs_node_shared::node::Node;
 use quorumfs_proto::{FsError, Machine};
 use utoipa_axum::routes;
 

@@ -19,10 +19,10 @@ use super::leader::{LEADER_TIMEOUT, call_leader};
 use super::{RequestBody, parts};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_cluster::config::is_host_and_port;
-use quorumfs_node_core::identities::keeper::await_revocations;
-use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::{json_body, json_body_or_none};
+use quorumfs_node_shared::identities::keeper::await_revocations;
+use quorumfs_node_shared::node::Node;
 
 /// Maximum time to wait until this node has heard from the new leader.
 const NEWS_TIMEOUT: Duration = Duration::from_secs(1);

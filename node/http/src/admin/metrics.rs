@@ -16,9 +16,9 @@ use utoipa_axum::routes;
 
 use super::layout::hardware_report;
 use super::parts;
-use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_leader::metrics::kinds::OperationKind;
+use quorumfs_node_shared::node::{Components, Node};
 use quorumfs_node_status::metrics::exposition;
 use quorumfs_node_status::metrics::report::is_of;
 use quorumfs_node_status::metrics::tradeoffs::{self, Inputs};

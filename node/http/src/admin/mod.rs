@@ -38,10 +38,10 @@ use axum::http::header::{HeaderMap, ORIGIN};
 use super::parts;
 use quorumfs_consensus::transport::ClusterSecret;
 use quorumfs_metadata::{Failure, View};
-use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::ReceivedBody as RequestBody;
 use quorumfs_node_gateway::rest::list::no_directory;
+use quorumfs_node_shared::node::{Components, Node};
 use quorumfs_proto::{FileKind, InodeNumber, Name};
 use utoipa_axum::router::OpenApiRouter;
 

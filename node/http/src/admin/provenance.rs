@@ -20,7 +20,7 @@ use quorumfs_runtime::tls::issue::Subject;
 use super::leader::call_leader;
 use super::{parts, refusal};
 use crate::authorization::Caller;
-use quorumfs_node_core::node::Node;
+use quorumfs_node_shared::node::Node;
 
 /// A longer chain keeps its oldest links, which its later creators cannot choose, and the newest.
 const CHAIN_MAX: usize = 8;

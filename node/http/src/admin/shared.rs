@@ -16,7 +16,6 @@ use quorumfs_api::access::SharedPage;
 use quorumfs_api::errors;
 use quorumfs_metadata::{Link, TokenId};
 use quorumfs_node_cluster::administration::AdminRequest;
-use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::connections::is_navigation;
 use quorumfs_node_gateway::files::Gateway;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
@@ -24,6 +23,7 @@ use quorumfs_node_gateway::files::path::decode_names;
 use quorumfs_node_gateway::rest::share::{
     Inbox, Part, Share, ShareKind, Shared, invalid_link, link_is_full, part_in,
 };
+use quorumfs_node_shared::node::Node;
 use quorumfs_proto::{FsError, Name};
 use subtle::ConstantTimeEq as _;
 use utoipa_axum::router::OpenApiRouter;

@@ -19,18 +19,18 @@ use quorumfs_api::errors;
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::{Link, Token, TokenId, TokenScope, View};
 use quorumfs_node_cluster::administration::AdminRequest;
-use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body_or_none;
 use quorumfs_node_gateway::files::{Gateway, Rights, names_of};
 use quorumfs_node_gateway::rest::share::{Share, ShareKind};
+use quorumfs_node_shared::node::Node;
 use quorumfs_proto::{FsError, Timestamp};
 use utoipa_axum::routes;
 
 use super::{RequestBody, Urls, parts, refusal, tokens};
 use crate::authorization::derived::{NO_SECRET, NOBODY, share_signature};
 use crate::authorization::{Authorizer, Caller};
-use quorumfs_node_core::token_text::TokenText;
+use quorumfs_node_shared::token_text::TokenText;
 
 /// The name of the token to which links belong that were made without one.
 pub(super) const COMMON_TOKEN: &str = "share links";

@@ -18,8 +18,8 @@ use super::authority::{invalid, not_changed, with_tls};
 use super::certificates::{find_key, listed, revoke_key};
 use super::leader::confirmed_view;
 use super::{RequestBody, parts};
-use quorumfs_node_core::identities::{keeper, store, theft};
-use quorumfs_node_core::node::Node;
+use quorumfs_node_shared::identities::{keeper, store, theft};
+use quorumfs_node_shared::node::Node;
 
 /// The longest host name.
 const NAME_BYTES_MAX: usize = 253;

@@ -7,8 +7,8 @@ use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::machines::Held;
 use quorumfs_metadata::people::{Holding, People};
 use quorumfs_metadata::{Failure, Link, MountToken, Token, TokenId, TokenScope, View};
-use quorumfs_node_core::token_text::parse_token_id;
 use quorumfs_node_gateway::files::path::{display, joined};
+use quorumfs_node_shared::token_text::parse_token_id;
 use quorumfs_proto::Timestamp;
 use quorumfs_proto::scope::Owner;
 

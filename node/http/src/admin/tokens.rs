@@ -33,13 +33,13 @@ use super::{RequestBody, Urls, blocking, parts, refusal};
 use crate::authorization::derived::{NO_SECRET, has_secret, s3_secret};
 use crate::authorization::{Authorizer, Caller, Person};
 use quorumfs_node_cluster::administration::AdminRequest;
-use quorumfs_node_core::node::{Components, Node};
-use quorumfs_node_core::people::{self, rules};
-use quorumfs_node_core::token_text::{TokenText, parse_token_id};
 use quorumfs_node_gateway::files::Gateway;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{ListPrefix, display, joined};
+use quorumfs_node_shared::node::{Components, Node};
+use quorumfs_node_shared::people::{self, rules};
+use quorumfs_node_shared::token_text::{TokenText, parse_token_id};
 
 const NAME_BYTES_MAX: usize = 100;
 /// The maximum validity period of a token: a century.

@@ -21,10 +21,10 @@ use utoipa_axum::router::UtoipaMethodRouterExt as _;
 use utoipa_axum::routes;
 
 use super::{blocking, current_view, existing_directory, parts, refusal};
-use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_node_gateway::files::{Gateway, Rights, names_of};
+use quorumfs_node_shared::node::Node;
 
 /// How long the totals of large trees are cached.
 const CACHE_TTL: Duration = Duration::from_mins(1);

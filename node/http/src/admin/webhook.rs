@@ -13,9 +13,9 @@ use quorumfs_api::errors;
 use quorumfs_api::health::{WebhookRequest, WebhookTest, WebhookView};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_cluster::config::Webhook;
-use quorumfs_node_core::node::Node;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
+use quorumfs_node_shared::node::Node;
 use quorumfs_node_status::notifier::Source;
 use utoipa_axum::routes;
 

@@ -11,9 +11,9 @@ use headers::HeaderMapExt as _;
 use headers::authorization::Authorization;
 use quorumfs_metadata::View;
 use quorumfs_metadata::people::{Password, User};
-use quorumfs_node_core::people;
-use quorumfs_node_core::token_text::TokenText;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
+use quorumfs_node_shared::people;
+use quorumfs_node_shared::token_text::TokenText;
 use quorumfs_proto::Timestamp;
 use subtle::ConstantTimeEq as _;
 

@@ -27,7 +27,7 @@ use super::freshness::REVOCATION_DELAY_MAX;
 use super::own_token::OwnToken;
 use super::requirement::Requirement;
 use super::{Authorizer, Permission, mac, refused, request_token, rights_of, unreadable};
-use quorumfs_node_core::token_text::parse_token_id;
+use quorumfs_node_shared::token_text::parse_token_id;
 
 /// These prefixes separate the uses of the cluster key. Changing one invalidates the credentials that users
 /// have stored.

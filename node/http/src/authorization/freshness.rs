@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use crate::parts;
 use parking_lot::Mutex;
-use quorumfs_node_core::node::{Components, Node};
 use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_shared::node::{Components, Node};
 use quorumfs_runtime::Retry;
 
 /// No node accepts a user's credential or a derived one for longer than this after it was revoked.

@@ -42,7 +42,7 @@ use quorumfs_metadata::backups::JobSettings;
 use quorumfs_metadata::machines::Held;
 use quorumfs_metadata::people::{Holding, People};
 use quorumfs_metadata::{ClusterKey, Token, TokenId, TokenScope, View};
-use quorumfs_node_core::sightings::key_of;
+use quorumfs_node_shared::sightings::key_of;
 use quorumfs_proto::permissions::User;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{Machine, Name, Timestamp, machine};
@@ -58,15 +58,15 @@ use self::presented::{Basic, cookies};
 use self::requirement::{Requirement, endpoint_of, is_for_job, is_public, requirement_of};
 use super::parts;
 use quorumfs_node_cluster::logging::RecentMessages;
-use quorumfs_node_core::node::{Node, OPEN_WARNING};
-use quorumfs_node_core::roles::{Role, role_of};
-use quorumfs_node_core::token_text::TokenText;
 use quorumfs_node_gateway::connections::Requester;
 use quorumfs_node_gateway::dav::is_same_name;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::origin::{OwnCredential, is_from_own_script, needs_preflight};
 use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_node_gateway::files::{Actor, MountCertificate, Reach, Rights, Unprivileged, Validity};
+use quorumfs_node_shared::node::{Node, OPEN_WARNING};
+use quorumfs_node_shared::roles::{Role, role_of};
+use quorumfs_node_shared::token_text::TokenText;
 
 /// The name of the cookie that stores a browser's token.
 const COOKIE_NAME: &str = "quorumfs_token";

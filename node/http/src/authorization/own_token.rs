@@ -8,8 +8,8 @@ use quorumfs_metadata::TokenId;
 use quorumfs_proto::Sha256;
 
 use quorumfs_metadata::machines::Held;
-use quorumfs_node_core::node::Node;
-use quorumfs_node_core::token_text::TokenText;
+use quorumfs_node_shared::node::Node;
+use quorumfs_node_shared::token_text::TokenText;
 use quorumfs_node_storage::private_files::create_private;
 
 const FILE: &str = "admin-token";

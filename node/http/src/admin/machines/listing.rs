@@ -15,9 +15,9 @@ use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKE
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::machines::{Fence, Held, Use};
 use quorumfs_node_cluster::replication::report::host_of;
-use quorumfs_node_core::node::Node;
-use quorumfs_node_core::token_text::parse_token_id;
 use quorumfs_node_gateway::files::error::ApiError;
+use quorumfs_node_shared::node::Node;
+use quorumfs_node_shared::token_text::parse_token_id;
 use quorumfs_proto::{MachineId, Timestamp};
 
 use crate::admin::shares::COMMON_TOKEN;

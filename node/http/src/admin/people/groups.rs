@@ -8,12 +8,12 @@ use axum::{Extension, Json};
 use quorumfs_api::errors;
 use quorumfs_api::people::{GroupRequest, GroupView, NewGroup};
 use quorumfs_metadata::people::{Group, People};
-use quorumfs_node_core::node::Node;
-use quorumfs_node_core::people::{rules, update};
 use quorumfs_node_gateway::files::Gateway;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{display, joined};
+use quorumfs_node_shared::node::Node;
+use quorumfs_node_shared::people::{rules, update};
 use utoipa_axum::routes;
 
 use super::{begin_addition, end_links_beyond_reach, id_or_new};

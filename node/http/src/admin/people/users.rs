@@ -12,13 +12,13 @@ use quorumfs_api::people::{PasswordLink, RemovalQuery, RemovedUser, SavedUser, U
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::people::{Password, People, User};
 use quorumfs_metadata::{Failure, View};
-use quorumfs_node_core::node::Node;
-use quorumfs_node_core::people::{rules, update};
-use quorumfs_node_core::token_text::TokenText;
 use quorumfs_node_gateway::files::Gateway;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{display, joined};
+use quorumfs_node_shared::node::Node;
+use quorumfs_node_shared::people::{rules, update};
+use quorumfs_node_shared::token_text::TokenText;
 use quorumfs_proto::Attributes;
 use utoipa_axum::routes;
 
