@@ -8,7 +8,7 @@ use quorumfs_api::membership::MembershipView;
 use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::{Node, unless};
 use quorumfs_local::local_time::shown;
-use quorumfs_local::output::{complain, operands, printable};
+use quorumfs_local::output::{operands, printable, say_aside};
 
 /// The number of a key's hexadecimal digits that are shown.
 const KEY_DIGITS: usize = 16;
@@ -181,11 +181,11 @@ pub fn revoke_and_report(
     revoke()?;
     match created_through(node, ids).or(before) {
         Ok(lines) if lines.is_empty() => {}
-        Ok(lines) => complain!(
+        Ok(lines) => say_aside!(
             "these were created through it, and still work:\n  {}",
             lines.join("\n  ")
         ),
-        Err(error) => complain!("cannot list what was created through it: {error:#}"),
+        Err(error) => say_aside!("cannot list what was created through it: {error:#}"),
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ use anyhow::ensure;
 use quorumfs_api::files::FileEntry;
 use quorumfs_api_client::files::is_or_was_there;
 use quorumfs_api_client::{Node, unless};
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_runtime::mount_table;
 
 use crate::arguments::Command;
@@ -93,7 +93,7 @@ pub fn check(command: &Command, node: impl Fn() -> anyhow::Result<Node>) -> anyh
         let is_absolute = path.starts_with('/');
         // Only warn: a token may name a directory that does not exist yet, and creating it modifies no files.
         if is_absolute && matches!(command, Command::Token { .. }) {
-            complain!("'{path}' means '/{literal}' in the cluster; {advice}.");
+            say_aside!("'{path}' means '/{literal}' in the cluster; {advice}.");
             continue;
         }
         let remedy = match is_absolute {

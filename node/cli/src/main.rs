@@ -25,7 +25,7 @@ use anyhow::Context as _;
 use clap::FromArgMatches as _;
 use quorumfs_api_client::Node;
 use quorumfs_local::exit_codes::{ATTENTION, FAILED};
-use quorumfs_local::output::{complain, is_unprintable};
+use quorumfs_local::output::{is_unprintable, say_aside};
 
 use arguments::{Arguments, Command, Purpose, reject_empty_values};
 use commands::debug::{self, DebugAction};
@@ -43,7 +43,7 @@ fn main() -> ExitCode {
     let flushed = std::io::stdout().flush().context("cannot write the output");
     match (result, flushed) {
         (Err(error), _) | (_, Err(error)) if !is_closed_pipe(&error) => {
-            complain!("{error:#}");
+            say_aside!("{error:#}");
             ExitCode::from(if quorumfs_backup::is_in_use(&error) {
                 ATTENTION
             } else {
@@ -60,10 +60,10 @@ fn parse() -> Result<Arguments, clap::Error> {
     reject_empty_values(&command, &matches)?;
     let mut arguments = Arguments::from_arg_matches(&matches)?;
     let purpose = Purpose::of(&command, &matches);
-    purpose.warnings().for_each(|text| complain!("{text}"));
+    purpose.warnings().for_each(|text| say_aside!("{text}"));
     let given = &arguments.connection.identity;
     if given.token.is_some() && given.token_file.is_some() {
-        complain!("the token file is ignored, because QUORUMFS_TOKEN is set");
+        say_aside!("the token file is ignored, because QUORUMFS_TOKEN is set");
     }
     arguments.connection.only_reads = purpose.only_reads();
     Ok(arguments)

@@ -7,7 +7,7 @@ use itertools::Itertools as _;
 use quorumfs_api::files::FileEntry;
 use quorumfs_api::files::{MODE_HEADER, OWNER_HEADER, PROPERTY_NAMESPACE};
 use quorumfs_api::snapshots::{ExclusionsView, VersionsView};
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use reqwest::Method;
 use serde::de::DeserializeOwned;
 
@@ -136,7 +136,7 @@ pub fn remove(node: &Node, paths: &[String], recursive: bool) -> anyhow::Result<
         };
         if let Err(error) = done {
             if removed.is_err() {
-                complain!("{error:#}");
+                say_aside!("{error:#}");
             } else {
                 removed = Err(error);
             }

@@ -11,7 +11,7 @@ use quorumfs_api::errors::ErrorBody;
 use quorumfs_api::status::StatusReport;
 use quorumfs_flow::RESOLVER;
 use quorumfs_local::joined_mounts;
-use quorumfs_local::output::{complain, printable, say};
+use quorumfs_local::output::{printable, say, say_aside};
 use quorumfs_local::settings::{DEFAULT_FILE, Settings};
 use reqwest::blocking::{Body, Client, RequestBuilder, Response};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
@@ -143,7 +143,7 @@ impl Node {
             Ok(None) if file == DEFAULT_FILE => Settings::default(),
             Ok(None) => bail!("--config: {} does not exist", file.display()),
             Err(error) => {
-                complain!("{error:#}; trying {DEFAULT_ADDRESS} (run as root, or pass --node and a token)");
+                say_aside!("{error:#}; trying {DEFAULT_ADDRESS} (run as root, or pass --node and a token)");
                 Settings::default()
             }
         };
@@ -215,7 +215,7 @@ impl Node {
         });
         let (other, _) = members.find_or_first(|(_, is_writable)| *is_writable)?;
         let address = &other.addresses[0];
-        complain!("this machine's node does not respond (see `quorumfs doctor`); asking {address} instead");
+        say_aside!("this machine's node does not respond (see `quorumfs doctor`); asking {address} instead");
         Some(other)
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use quorumfs_api::access::{NewToken, TokenRequest, TokenView};
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_local::progress::poll;
 use serde_json::{Value, json};
 
@@ -17,14 +17,14 @@ pub fn create(node: &Node, request: &TokenRequest) -> anyhow::Result<Value> {
     let mut made = node.post("/tokens", request)?;
     let NewToken { warning, view, .. } = decode(&made)?;
     if let Some(warning) = warning {
-        complain!("{warning}");
+        say_aside!("{warning}");
     }
     if !view.ready {
-        complain!("waiting for the nodes to count the files in the directory");
+        say_aside!("waiting for the nodes to count the files in the directory");
         // The secret cannot be fetched again, so it is returned even if the wait fails.
         match wait_until_ready(node, &view.id) {
             Ok(()) => made["ready"] = json!(true),
-            Err(error) => complain!("{error:#}; `quorumfs token list` shows whether the token is ready"),
+            Err(error) => say_aside!("{error:#}; `quorumfs token list` shows whether the token is ready"),
         }
     }
     Ok(made)

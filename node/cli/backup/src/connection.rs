@@ -11,7 +11,7 @@ use bytesize::ByteSize;
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
 use quorumfs_api_client::{NoResponse, Node};
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_local::progress;
 use quorumfs_proto::codec;
 use reqwest::Method;
@@ -197,7 +197,7 @@ impl Progress {
         if reported_at.elapsed() >= REPORT_INTERVAL {
             *reported_at = Instant::now();
             let total = self.bar.length().map(|total| format!(" of {}", ByteSize(total)));
-            complain!(
+            say_aside!(
                 "{} {}{}",
                 self.verb,
                 ByteSize(self.bar.position()),
@@ -207,6 +207,6 @@ impl Progress {
     }
 
     pub(super) fn warn(&self, text: &str) {
-        self.bar.suspend(|| complain!("{text}"));
+        self.bar.suspend(|| say_aside!("{text}"));
     }
 }

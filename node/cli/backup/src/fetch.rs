@@ -14,7 +14,7 @@ use anyhow::{Context as _, bail, ensure};
 use parking_lot::Mutex;
 use quorumfs_api::transfer::{BLOCK_BYTES, Details, Fetched, Has, Want};
 use quorumfs_api_client::Node;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_local::tree::Place;
 use quorumfs_proto::{FileKind, Name, codec};
 
@@ -90,7 +90,7 @@ impl Fetcher<'_> {
             let enough_bytes = self.meter.received_bytes() + PROGRESS_BYTES_MIN;
             match self.attempt(round) {
                 Err(error) if error.is::<Interrupted>() && self.meter.received_bytes() >= enough_bytes => {
-                    complain!("{error:#}; resuming");
+                    say_aside!("{error:#}; resuming");
                 }
                 result => return result,
             }

@@ -13,7 +13,7 @@ use anyhow::{Context as _, bail, ensure};
 use jiff::{SignedDuration, Timestamp};
 use quorumfs_api_client::Node;
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use serde::Serialize;
 
 use super::description::{
@@ -143,7 +143,7 @@ pub(super) fn sharing(path: &Path, paths: &[Vec<u8>]) -> anyhow::Result<Vec<Stri
 pub fn generations(dir: &Path) -> anyhow::Result<Vec<Generation>> {
     let read = |name: &String| {
         Generation::read(&dir.join(name))
-            .inspect_err(|error| complain!("{error:#}"))
+            .inspect_err(|error| say_aside!("{error:#}"))
             .ok()
     };
     Ok(names_in(dir)?.iter().filter_map(read).collect())

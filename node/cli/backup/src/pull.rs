@@ -22,7 +22,7 @@ use quorumfs_api::snapshots::SnapshotView;
 use quorumfs_api::transfer::{Listed, Overview};
 use quorumfs_api_client::{Node, encoded, has_error_code};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
-use quorumfs_local::output::{complain, printable};
+use quorumfs_local::output::{printable, say_aside};
 use serde::Serialize;
 
 use super::changes::Changes;
@@ -340,7 +340,7 @@ pub(super) fn run(
     let has_lost_records = verification.changed_since_s.is_none()
         && pulled_before.is_some_and(|before| before.entries != earlier.record_count());
     if has_lost_records {
-        complain!(
+        say_aside!(
             "the manifest of {} is corrupt, so its files were compared in full",
             places.earlier.display()
         );
@@ -426,7 +426,7 @@ fn verification(places: &Places, before: Option<&Description>) -> anyhow::Result
 
 fn warn_of(findings: &Findings) {
     if let Some(first) = findings.corrupt_paths.first() {
-        complain!(
+        say_aside!(
             "the backup has corrupt, modified or missing files ({}, such as {}); comparing those files in full with the cluster",
             findings.corrupt,
             shown(first)
@@ -468,12 +468,12 @@ fn skip_missing(fetcher: &Fetcher, omissions: &mut Omissions) -> anyhow::Result<
                 .remove(&wanted.version.inode)
                 .unwrap_or_default();
             let path = shown(&wanted.path);
-            complain!("skipped {path}, so the backup {fate}: {}", printable(&reason));
+            say_aside!("skipped {path}, so the backup {fate}: {}", printable(&reason));
             paths.push(path);
         }
     }
     if count > 0 {
-        complain!(
+        say_aside!(
             "entries skipped: {count}; the next run tries them again, and `quorumfs verify PATH` shows lost data"
         );
     }

@@ -34,7 +34,7 @@ use std::path::{Path, PathBuf};
 use anyhow::ensure;
 use bytesize::ByteSize;
 use quorumfs_api_client::Node;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_local::tree::relative;
 use serde::Serialize;
 
@@ -231,18 +231,18 @@ pub fn restore_into_cluster(
 fn planned<'a>(source: &'a Source, target: &'a Target, options: &'a Restore) -> anyhow::Result<Plan<'a>> {
     for excluded in &source.generation.omissions.excluded {
         if overlaps(&excluded.path, &source.top) {
-            complain!("{excluded}");
+            say_aside!("{excluded}");
         }
     }
     for path in source.half_restored() {
-        complain!(
+        say_aside!(
             "this generation was taken while a restore of {} was unfinished, so files may be missing or damaged there; restore \
              that path from an older generation",
             shown(path)
         );
     }
     if let Some(private) = target.missing_private_ancestor(source) {
-        complain!(
+        say_aside!(
             "in the backup, {} keeps other users out, but it is not part of the copy; check who can reach {}",
             shown(private),
             target.shown(&target.to)

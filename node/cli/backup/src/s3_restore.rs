@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use parking_lot::Mutex;
 use quorumfs_api::snapshots::{RestoredMetadata, SavedMetadata};
 use quorumfs_api_client::{Node, encoded, has_error_code};
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 
 use super::s3_list;
 
@@ -82,7 +82,7 @@ pub fn restore(
         return Err(error.context("not all S3 metadata is restored; run the command again to continue"));
     }
     for (path, error) in &tally.failures {
-        complain!("{}: {error}", path.display());
+        say_aside!("{}: {error}", path.display());
     }
     Ok(Counts {
         restored: tally.restored,

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
 use quorumfs_api::transfer::Details;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_proto::{FileKind, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -39,7 +39,7 @@ pub(super) fn mention(example: &str) {
     if !nix::unistd::geteuid().is_root() {
         return;
     }
-    complain!(
+    say_aside!(
         "this disk cannot store all metadata of some entries, such as {example}; it is saved in `{NAME}`, for `quorumfs backup restore`"
     );
 }

@@ -13,7 +13,7 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::{Context as _, bail, ensure};
 use quorumfs_local::file_errors::FileContext as _;
-use quorumfs_local::output::{complain, printable};
+use quorumfs_local::output::{printable, say_aside};
 use quorumfs_local::tar_members::TarStream;
 
 use super::description::{
@@ -46,7 +46,7 @@ pub fn receive(stream: impl Read, dir: &Path, removal: Removal) -> anyhow::Resul
     );
     let locked = begin(&mut about, dir).or_cannot("receive the stream into", dir)?;
     for path in &about.excluded {
-        complain!(
+        say_aside!(
             "/{} is excluded from snapshots, so its contents are not backed up",
             printable(path)
         );

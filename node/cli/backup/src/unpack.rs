@@ -24,7 +24,7 @@ use anyhow::{Context as _, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use quorumfs_api::transfer::Details;
 use quorumfs_local::file_errors::FileContext as _;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_local::tree::{self, Directory, Place};
 use quorumfs_proto::{FileKind, Timestamp};
 use tar::{Entry, EntryType};
@@ -169,7 +169,7 @@ impl Tree {
             side_file::mention(&path.to_string_lossy());
         }
         if self.skipped > 0 {
-            complain!(
+            say_aside!(
                 "skipped {} devices, extended attributes or paths longer than 4,095 bytes, which this user or filesystem cannot create",
                 self.skipped
             );

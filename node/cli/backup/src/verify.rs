@@ -3,7 +3,7 @@
 use std::io::Write as _;
 
 use anyhow::Context as _;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_proto::FileKind;
 use serde::Serialize;
 
@@ -98,7 +98,7 @@ pub fn verify(generation: &Generation) -> anyhow::Result<Verification> {
             .create(true)
             .open(generation.destination().join(CORRUPT));
         if let Err(error) = list.and_then(|mut list| list.write_all(inodes.as_bytes())) {
-            complain!(
+            say_aside!(
                 "cannot note the corrupt files for the next run, so it may take 30 runs to repair them: {error}"
             );
         }

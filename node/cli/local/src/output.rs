@@ -22,12 +22,12 @@ macro_rules! say {
 }
 pub use say;
 
-/// Prints a line to standard error, prefixed with the program's name.
+/// Prints an error, a warning or a report of progress to standard error, after the program's name.
 #[macro_export]
-macro_rules! complain {
+macro_rules! say_aside {
     ($($words:tt)*) => { $crate::output::print_error(&format!($($words)*)) };
 }
-pub use complain;
+pub use say_aside;
 
 /// Prints `text` to standard error, after the program's name.
 pub fn print_error(text: &str) {
@@ -42,7 +42,7 @@ pub fn print_error(text: &str) {
 
 /// Shows `warning`, and returns whether the user wants to continue.
 pub fn confirm(warning: &str) -> std::io::Result<bool> {
-    complain!("{warning} Type yes to continue.");
+    say_aside!("{warning} Type yes to continue.");
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
     Ok(answer.trim().eq_ignore_ascii_case("yes"))
@@ -71,7 +71,7 @@ pub fn print(text: &str) {
     if let Err(error) = std::io::stdout().write_all(for_stdout(text).as_bytes())
         && error.kind() != ErrorKind::BrokenPipe
     {
-        complain!("cannot write the output: {error}");
+        say_aside!("cannot write the output: {error}");
         std::process::exit(FAILED.into());
     }
 }

@@ -11,7 +11,7 @@ use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, tcgetattr, tcsetattr};
 
 use crate::invitation::{BYTES_MAX, Pasted};
-use crate::output::complain;
+use crate::output::say_aside;
 
 /// The silence that ends a paste.
 const PAUSE_MS: u16 = 500;
@@ -53,7 +53,7 @@ pub fn read_until(is_complete: fn(&str) -> bool) -> io::Result<String> {
     silent.local_flags -= LocalFlags::ECHO | LocalFlags::ICANON | LocalFlags::ISIG;
     silent.control_chars[SpecialCharacterIndices::VMIN as usize] = 1;
     tcsetattr(&input, SetArg::TCSANOW, &silent)?;
-    complain!("paste the invitation, and press Enter (it is not shown):");
+    say_aside!("paste the invitation, and press Enter (it is not shown):");
     let text = collect(is_complete, || until_pause(input.as_fd()));
     tcsetattr(&input, SetArg::TCSAFLUSH, &before)?;
     text
@@ -96,7 +96,7 @@ fn collect(
             return Ok(text(&typed));
         }
         if matches!(burst.last(), Some(b'\r' | b'\n')) {
-            complain!("the invitation is incomplete or corrupt; paste the rest, or press Enter to give up:");
+            say_aside!("the invitation is incomplete or corrupt; paste the rest, or press Enter to give up:");
         }
     }
 }

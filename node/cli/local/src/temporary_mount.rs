@@ -13,7 +13,7 @@ use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
 use quorumfs_runtime::mount_table;
 
 use crate::file_errors::{FileContext as _, if_exists};
-use crate::output::complain;
+use crate::output::say_aside;
 use crate::programs::{mount_program, run};
 
 const MOUNT_POINT: &str = "files";
@@ -62,7 +62,7 @@ impl TemporaryMount {
 impl Drop for TemporaryMount {
     fn drop(&mut self) {
         if let Err(error) = clean_up(&self.directory) {
-            complain!("{error:#}");
+            say_aside!("{error:#}");
         }
     }
 }

@@ -7,7 +7,7 @@ use anyhow::Context as _;
 
 use crate::file_errors::{FileContext as _, if_exists};
 use crate::joined_mounts::FILESYSTEM_TYPE;
-use crate::output::complain;
+use crate::output::say_aside;
 use crate::system;
 
 const FILE: &str = "/etc/updatedb.conf";
@@ -18,7 +18,7 @@ const VARIABLE: &str = "PRUNEFS";
 pub fn exclude_mounts() {
     let excluded = missing_text().and_then(|text| text.map_or(Ok(()), |text| system::rewrite(FILE, &text)));
     if let Err(error) = excluded {
-        complain!("{error:#}; {}", advice());
+        say_aside!("{error:#}; {}", advice());
     }
 }
 

@@ -25,7 +25,7 @@ use quorumfs_backup::job::contact::knows_cluster;
 use quorumfs_backup::job::invitation::JobInvitation;
 use quorumfs_backup::job::local::Store;
 use quorumfs_backup::job::{schedule, timer};
-use quorumfs_local::output::{complain, print_json, say};
+use quorumfs_local::output::{print_json, say, say_aside};
 use serde_json::json;
 
 pub use self::report::status_line;
@@ -278,14 +278,14 @@ fn add(node: &Node, wanted: &AddJobArgs, json: bool) -> anyhow::Result<()> {
         certificates: contact.certificates,
     };
     if wanted.every < schedule::CHECK_INTERVAL_S {
-        complain!(
+        say_aside!(
             "the timer starts a backup at most every 15 minutes, so this job needs a schedule of your own"
         );
     }
     if json {
         print_json(json!({"invitation": invitation.encode()?, "job": contact.job}));
     } else {
-        complain!(
+        say_aside!(
             "on the backup machine, run `quorumfs backup init DIR` and paste this invitation. Keep it secret: it can read the files."
         );
         say!("{}", invitation.encode()?);
@@ -318,7 +318,7 @@ fn remove(connection: &Connection, store: &Store, name: &str) -> anyhow::Result<
     }
     store.remove(name)?;
     if source.is_none() {
-        complain!(
+        say_aside!(
             "the job was removed from this machine; unless that is done, also run `quorumfs backup remove {name}` on a node"
         );
     }

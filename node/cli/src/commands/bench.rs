@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use clap::{Args, value_parser};
 use quorumfs_local::output::Column::{Left, Right};
-use quorumfs_local::output::{complain, print, say, table};
+use quorumfs_local::output::{print, say, say_aside, table};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngExt as _};
 use serde::Serialize;
@@ -48,7 +48,7 @@ struct Scratch(PathBuf);
 impl Drop for Scratch {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
-            complain!("cannot remove {}: {error}", self.0.display());
+            say_aside!("cannot remove {}: {error}", self.0.display());
         }
     }
 }

@@ -23,7 +23,7 @@ use quorumfs_api_client::{Connection, Node, error_code, is_loopback};
 use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::joined_mounts::{self, JoinedMount};
 use quorumfs_local::output::Column::Left;
-use quorumfs_local::output::{complain, print, say, table};
+use quorumfs_local::output::{print, say, say_aside, table};
 use quorumfs_local::settings::{DEFAULT_FILE, Settings};
 use quorumfs_local::system::systemctl;
 use serde::Serialize;
@@ -92,9 +92,9 @@ pub fn before_start(file: &Path) -> anyhow::Result<()> {
     for finding in found.0 {
         let line = format!("{}: {}", finding.subject, finding.text);
         match finding.verdict {
-            Expired => complain!("{line}, unless the node does so now"),
+            Expired => say_aside!("{line}, unless the node does so now"),
             Problem | Hazard => problems += &format!("\n  {line}"),
-            Notice => complain!("{line}"),
+            Notice => say_aside!("{line}"),
             Good => {}
         }
     }

@@ -13,7 +13,7 @@ use quorumfs_api::files::{MODE_HEADER, NOTICE_HEADER};
 use quorumfs_api_client::{Node, encoded, has_error_code};
 use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::file_errors::FileContext as _;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_local::progress;
 use quorumfs_local::tree::is_rejection;
 use reqwest::Method;
@@ -78,7 +78,7 @@ fn print(mut response: Response) -> anyhow::Result<ExitCode> {
 fn get_directory(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<ExitCode> {
     let response = node.send(&Method::GET, &format!("/archive/{}", encoded(path)))?;
     if let Some(excluded) = response.headers().get("quorumfs-excluded") {
-        complain!(
+        say_aside!(
             "these directories are excluded from the snapshot, and are empty in the copy: {}",
             String::from_utf8_lossy(excluded.as_bytes())
         );
@@ -100,7 +100,7 @@ fn get_directory(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<E
         );
     }
     if skipped > 0 {
-        complain!(
+        say_aside!(
             "entries skipped, with everything below them: {skipped}; rename them, or choose another disk"
         );
     }

@@ -4,7 +4,7 @@ use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use quorumfs_api::people::{GroupRequest, GroupView, NewGroup};
 use quorumfs_api_client::{Node, present};
-use quorumfs_local::output::{complain, print, printable, say, text_table};
+use quorumfs_local::output::{print, printable, say, say_aside, text_table};
 use reqwest::Method;
 
 use crate::values::account_name;
@@ -73,25 +73,25 @@ pub fn run(node: &Node, action: Option<&GroupAction>, json: bool) -> anyhow::Res
                         .map_or_default(|path| format!(" and the folder /{}", printable(&path)));
                     say!("Added {name}, with the ID {}{folder}.", group.gid);
                     if let Some(warning) = warning {
-                        complain!("{}", printable(&warning));
+                        say_aside!("{}", printable(&warning));
                     }
                 },
             )?;
         }
         GroupAction::Join(Membership { group, user }) => {
             node.send(&Method::PUT, &format!("/groups/{group}/members/{user}"))?;
-            complain!(
+            say_aside!(
                 "a laptop mounts the folder after another `quorumfs invite NAME --user {user}`; if you use Samba, repeat \
                  the export"
             );
         }
         GroupAction::Leave(Membership { group, user }) => {
             node.delete(&format!("/groups/{group}/members/{user}"))?;
-            complain!("if you use Samba, run `gpasswd -d {user} {group}; pkill -u {user}` on its server");
+            say_aside!("if you use Samba, run `gpasswd -d {user} {group}; pkill -u {user}` on its server");
         }
         GroupAction::Remove { name } => {
             node.delete(&format!("/groups/{name}"))?;
-            complain!(
+            say_aside!(
                 "the files stay; if you use Samba, remove the share, and run `groupdel {name}` on its server"
             );
         }

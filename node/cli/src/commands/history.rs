@@ -9,7 +9,7 @@ use quorumfs_api_client::files::exclusion_of;
 use quorumfs_api_client::{Node, encoded, present};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::Column::{Left, Right};
-use quorumfs_local::output::{complain, print, printable, say, size, table};
+use quorumfs_local::output::{print, printable, say, say_aside, size, table};
 
 use super::restore::entries;
 
@@ -37,7 +37,7 @@ pub fn run(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
 fn show_history(node: &Node, path: &str, past: &VersionsView) {
     // Restricted tokens cannot list the exclusions.
     if let Ok(Some(directory)) = exclusion_of(node, path) {
-        complain!(
+        say_aside!(
             "/{} is excluded from snapshots, so no new versions are saved",
             printable(&directory)
         );

@@ -15,7 +15,7 @@ use clap::{Args, value_parser};
 use quorumfs_api::identities::AdoptRequest;
 use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::Connection;
-use quorumfs_local::output::{complain, print_json, say};
+use quorumfs_local::output::{print_json, say, say_aside};
 use quorumfs_local::settings::{CA_DIRECTORY, DEFAULT_FILE};
 use quorumfs_local::system;
 use quorumfs_runtime::Retry;
@@ -60,9 +60,9 @@ pub fn run(connection: &Connection, wanted: &InitArgs, json: bool) -> anyhow::Re
             Path::new(CA_DIRECTORY).exists(),
             "this machine already belongs to a cluster; `quorumfs invite HOST` adds further nodes"
         );
-        complain!("this machine is already the node {address}, and keeps its settings in {DEFAULT_FILE}");
+        say_aside!("this machine is already the node {address}, and keeps its settings in {DEFAULT_FILE}");
         if local.data.identity()?.cluster.is_none() {
-            complain!(
+            say_aside!(
                 "its data directory is empty, so it rejoins its peers. {}",
                 how_to_start_over(&local)
             );
@@ -178,7 +178,7 @@ fn bootstrap(local: &mut LocalNode, own: &str, peer: Option<&str>, wanted: &Init
         create_ca(ca).with_context(|| format!("cannot create the CA in {CA_DIRECTORY}"))?;
     } else {
         fs::set_permissions(ca, fs::Permissions::from_mode(0o700))?;
-        complain!(
+        say_aside!(
             "using the CA in {CA_DIRECTORY}; the certificates that it has issued are valid for the new cluster too"
         );
     }
@@ -302,7 +302,7 @@ fn reinstall(
     let own = own.map_or_else(|| hosts::own_name(peer), Ok)?;
     let data = local.data.0.display();
     if identity.cluster.is_some() {
-        complain!(
+        say_aside!(
             "{data} has the data of a cluster, so its node is set up again; add your own settings to {DEFAULT_FILE} again"
         );
     } else {
@@ -311,7 +311,7 @@ fn reinstall(
             "{CA_DIRECTORY} belongs to an existing cluster, but {data} does not have its data, and {own} finds no node to rejoin. \
              Mount the data's disk, set `data` in {DEFAULT_FILE}, or start the other nodes; then repeat the command. {start_over}"
         );
-        complain!("{data} does not have this node's data, so the node rejoins its peers");
+        say_aside!("{data} does not have this node's data, so the node rejoins its peers");
     }
     // Only the first node had no invitation.
     let slot = identity.slot.or_else(|| slots.get(&own).copied()).unwrap_or(1);

@@ -22,7 +22,7 @@ use quorumfs_api_client::{
     Connection, Node, decode, encoded, files, has_error_code, present, tokens, unless,
 };
 use quorumfs_local::invitation::{Credentials, NodeString, WORKER_PREFIX};
-use quorumfs_local::output::{complain, print, print_json, say, size, text_table};
+use quorumfs_local::output::{print, print_json, say, say_aside, size, text_table};
 use quorumfs_local::settings::CA_DIRECTORY;
 use quorumfs_local::system;
 use quorumfs_runtime::invitation::{Invitation, UserInvitation};
@@ -156,7 +156,7 @@ pub fn run(connection: &Connection, wanted: &InviteArgs, json: bool) -> anyhow::
         };
         system::require_local_root(&connection.config)?;
         if !connection.node.is_empty() {
-            complain!("--node is ignored, because a new node is invited through this machine's own");
+            say_aside!("--node is ignored, because a new node is invited through this machine's own");
         }
         let _lock = system::lock()?;
         let invitation = nodes(&wanted.ca_dir, &[guest], form)?.concat();
@@ -168,7 +168,7 @@ pub fn run(connection: &Connection, wanted: &InviteArgs, json: bool) -> anyhow::
     if json {
         print_json(json!({"invitation": invitation}));
     } else {
-        complain!(
+        say_aside!(
             "on {name}, run `{command}` as root, and paste this line. {}",
             caution(&invitation, form)
         );
@@ -184,13 +184,13 @@ fn warn_of_lower_capacity(host: &str) {
         Ok(LayoutView {
             new_node_bytes_min: Some(bytes),
             ..
-        }) => complain!(
+        }) => say_aside!(
             "{host} will hold a replica of all data, so the capacity falls if it has less than {} for QuorumFS; \
              invite a small machine with --witness",
             size(bytes)
         ),
         Ok(_) => {}
-        Err(error) => complain!("cannot tell whether {host} would lower the capacity: {error:#}"),
+        Err(error) => say_aside!("cannot tell whether {host} would lower the capacity: {error:#}"),
     }
 }
 
@@ -303,7 +303,7 @@ fn create(node: &Node, mut request: InvitationRequest, form: Form) -> anyhow::Re
     match form {
         // The long invitation of a worker also expires after a day.
         Form::Short if request.volumes.is_some() => {}
-        Form::Short => complain!(
+        Form::Short => say_aside!(
             "this cluster has only long invitations, which stay valid; for ones that expire, {remedy}"
         ),
         Form::Expiring(_) => {
@@ -337,7 +337,7 @@ fn mount(node: &Node, name: &str, wanted: &InviteArgs, mut form: Form) -> anyhow
         .iter()
         .find(|token| token.mount && token.name == name && !token.directory.is_empty());
     if let (Some(earlier), None, None) = (confined, &wanted.directory, &wanted.user) {
-        complain!(
+        say_aside!(
             "an earlier token of this name is confined to /{}, but without --directory the new one reaches all files",
             earlier.directory
         );
@@ -361,10 +361,10 @@ fn mount(node: &Node, name: &str, wanted: &InviteArgs, mut form: Form) -> anyhow
             && let Some(made) = create(node, short, form)?
         {
             if let Some(warning) = made.warning {
-                complain!("{warning}");
+                say_aside!("{warning}");
             }
             if let Some(view) = made.view.token.filter(|view| !view.ready) {
-                complain!("waiting for the nodes to count the files in the directory");
+                say_aside!("waiting for the nodes to count the files in the directory");
                 tokens::wait_until_ready(node, &view.id)?;
             }
             return Ok(made.invitation);
@@ -387,7 +387,7 @@ fn mount(node: &Node, name: &str, wanted: &InviteArgs, mut form: Form) -> anyhow
 /// above them.
 fn make_directory(node: &Node, directory: &str, owner: Option<&str>) -> anyhow::Result<()> {
     files::make_directory_with(node, &encoded(directory), Some(files::CLOSED_MODE), owner)?;
-    complain!("created the directory /{directory}, which is closed to other users");
+    say_aside!("created the directory /{directory}, which is closed to other users");
     Ok(())
 }
 
@@ -565,7 +565,7 @@ pub fn record_peers(status: &StatusReport, invited: Vec<String>) -> anyhow::Resu
             service.restart()?;
             local_node::wait_until_ready(&service)?;
         } else {
-            complain!("restart this machine's node, because its settings now name its peers");
+            say_aside!("restart this machine's node, because its settings now name its peers");
         }
     }
     Ok(())

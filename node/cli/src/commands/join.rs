@@ -15,7 +15,7 @@ use quorumfs_api::membership::{LayoutView, MembershipView, check_spelling};
 use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::{Connection, Node};
 use quorumfs_local::invitation::{self, NodeString, Pasted};
-use quorumfs_local::output::{complain, print_result, say};
+use quorumfs_local::output::{print_result, say, say_aside};
 use quorumfs_local::settings::{DEFAULT_FILE, Settings};
 use quorumfs_local::{paste, system};
 use quorumfs_runtime::Retry;
@@ -98,7 +98,7 @@ pub fn run(connection: &Connection, wanted: &JoinArgs, json: bool) -> anyhow::Re
         flags.extend(owner.as_deref());
         if let Pasted::User(invitation) = &invitation {
             if owner.is_none() {
-                complain!(
+                say_aside!(
                     "only root can use the folders, unless a local user has the same ID; name one with --user"
                 );
             }

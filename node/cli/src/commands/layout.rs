@@ -10,7 +10,7 @@ use quorumfs_api::membership::{
 };
 use quorumfs_api_client::{Node, decode, present};
 use quorumfs_local::output::Column::{Left, Right};
-use quorumfs_local::output::{complain, print, say, table};
+use quorumfs_local::output::{print, say, say_aside, table};
 use quorumfs_local::progress::poll;
 use serde_json::Value;
 
@@ -58,7 +58,7 @@ fn wait(node: &Node) -> anyhow::Result<Value> {
             (None, None, None) => return Ok(Some(response)),
         };
         if line != shown {
-            complain!("{line}");
+            say_aside!("{line}");
             shown = line;
         }
         Ok(None)

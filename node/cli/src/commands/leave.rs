@@ -19,7 +19,7 @@ use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::files::entries;
 use quorumfs_api_client::{Connection, Node, decode, encoded, has_error_code};
 use quorumfs_local::joined_mounts::{FILESYSTEM_TYPE, FSTAB, JoinedMount, identity_file, resolved};
-use quorumfs_local::output::{complain, operands, print_result};
+use quorumfs_local::output::{operands, print_result, say_aside};
 use quorumfs_local::settings::{CA_DIRECTORY, DEFAULT_FILE, Settings};
 use quorumfs_local::system::{self, systemctl};
 use quorumfs_runtime::mount_string::MountString;
@@ -101,7 +101,7 @@ fn chosen_directory(wanted: &LeaveArgs) -> anyhow::Result<Option<PathBuf>> {
          `quorumfs leave --cluster` to take the node out of the cluster",
         operands([&mounts[0].directory])
     );
-    complain!(
+    say_aside!(
         "This machine has both a node and a mount. Type {} to remove that mount, or cluster to take the node out of the cluster.",
         directories.join(" or ")
     );
@@ -168,7 +168,7 @@ fn leave_mount(directory: &Path) -> anyhow::Result<String> {
         );
     }
     if let Err(error) = make_mutable(&mount.directory) {
-        complain!("{directory} is still immutable ({error}); to reuse it, run `chattr -i` on it");
+        say_aside!("{directory} is still immutable ({error}); to reuse it, run `chattr -i` on it");
     }
     let fstab: String = system::read(FSTAB)?
         .split_inclusive('\n')
@@ -337,7 +337,7 @@ fn remove_member(wanted: &LeaveArgs) -> anyhow::Result<bool> {
                 if !std::mem::replace(&mut is_confirmed, true) {
                     members::confirm_removal(&peer, &[slot])?;
                 }
-                complain!(
+                say_aside!(
                     "waiting for the other nodes to take over; `quorumfs members remove --cancel {slot}` cancels this"
                 );
                 let request = RemoveRequest {
@@ -348,7 +348,7 @@ fn remove_member(wanted: &LeaveArgs) -> anyhow::Result<bool> {
                     Ok(response) => {
                         let MembershipView { removal, warning, .. } = decode(&response)?;
                         for text in warning.iter().chain(&removal) {
-                            complain!("{text}");
+                            say_aside!("{text}");
                         }
                         if removal.is_none() {
                             return Ok(false);

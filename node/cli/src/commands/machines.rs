@@ -14,7 +14,7 @@ use quorumfs_api::machines::{FenceReport, MachineView, select};
 use quorumfs_api_client::{Connection, Node, decode, encoded, json_of, present};
 use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::local_time::shown;
-use quorumfs_local::output::{complain, confirm, print, print_result, printable, say, text_table};
+use quorumfs_local::output::{confirm, print, print_result, printable, say, say_aside, text_table};
 use quorumfs_runtime::this_machine;
 use reqwest::Method;
 
@@ -96,7 +96,7 @@ fn agree(node: &Node, name: &str, yes: bool) -> anyhow::Result<()> {
     let all: Vec<MachineView> = node.get("/machines")?;
     let known = Vec::from_iter(select(&all, name).into_iter().filter(|found| found.id.is_some()));
     if known.len() > 1 || known.iter().any(|found| found.hosts.len() > 1) {
-        complain!(
+        say_aside!(
             "the plan is to fence:\n  {}",
             known.iter().map(|found| printable(&found.title())).join("\n  ")
         );

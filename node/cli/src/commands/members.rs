@@ -11,7 +11,7 @@ use quorumfs_api::membership::{
     SetMemberRequest, TransferRequest, TransferView,
 };
 use quorumfs_api_client::{Node, present};
-use quorumfs_local::output::{complain, confirm, print, say, text_table};
+use quorumfs_local::output::{confirm, print, say, say_aside, text_table};
 
 use super::layout;
 use super::status::survival_line;
@@ -174,7 +174,7 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
             };
             let response = node.post("/membership/remove", &request)?;
             if !cancel && node.ca_file.is_some() {
-                complain!("{REVOCATION}");
+                say_aside!("{REVOCATION}");
             }
             Ok(response)
         }

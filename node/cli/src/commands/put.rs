@@ -15,7 +15,7 @@ use quorumfs_api::files::{MODE_HEADER, MTIME_HEADER};
 use quorumfs_api_client::files::{make_directory_with, set_properties};
 use quorumfs_api_client::{Node, encoded};
 use quorumfs_local::file_errors::FileContext as _;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_local::progress;
 use reqwest::blocking::Body;
 use reqwest::header::HeaderMap;
@@ -96,7 +96,7 @@ fn put_directory(node: &Node, top: &Path, to: &str, bar: &ProgressBar) -> anyhow
                     files.push(pair);
                 }
                 _ => {
-                    bar.suspend(|| complain!("skipping {}", pair.0.display()));
+                    bar.suspend(|| say_aside!("skipping {}", pair.0.display()));
                     skipped += 1;
                 }
             }

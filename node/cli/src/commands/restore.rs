@@ -9,7 +9,7 @@ use quorumfs_api::snapshots::{RestoreChange, RestoreRequest, Restored, SnapshotV
 use quorumfs_api_client::files::is_or_was_there;
 use quorumfs_api_client::{NoResponse, Node, decode, encoded, has_error_code, present};
 use quorumfs_local::local_time::{parse, shown};
-use quorumfs_local::output::{complain, confirm, option, printable, say, size};
+use quorumfs_local::output::{confirm, option, printable, say, say_aside, size};
 
 use super::public;
 
@@ -91,7 +91,7 @@ fn is_real(node: &Node, path: &str, count: usize) -> anyhow::Result<bool> {
 /// support dry runs.
 fn confirm_root(preview: Option<Restored>) -> anyhow::Result<()> {
     if let Some(preview) = preview {
-        complain!("{}", describe(&preview, CONFIRMED_CHANGES_MAX));
+        say_aside!("{}", describe(&preview, CONFIRMED_CHANGES_MAX));
     }
     ensure!(
         confirm("this restores every file of every user, and removes everything that was added since.")?,

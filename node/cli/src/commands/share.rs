@@ -8,7 +8,7 @@ use clap::Args;
 use quorumfs_api::access::{NewShare, ShareRequest};
 use quorumfs_api_client::{Node, encoded, present};
 use quorumfs_local::local_time;
-use quorumfs_local::output::{complain, say};
+use quorumfs_local::output::{say, say_aside};
 
 use crate::values::link_seconds;
 
@@ -34,7 +34,7 @@ pub struct ShareArgs {
 
 fn read_password() -> anyhow::Result<String> {
     if std::io::stdin().is_terminal() {
-        complain!("type the link's password, of at least 8 characters");
+        say_aside!("type the link's password, of at least 8 characters");
     }
     let line = std::io::stdin()
         .lines()
@@ -61,7 +61,7 @@ pub fn run(node: &Node, wanted: &ShareArgs, json: bool) -> anyhow::Result<()> {
     present(&node.post(&route, &request)?, json, |made: NewShare| {
         say!("{}", made.url);
         let place = made.token_id.map_or(", on nodes that require no token", |_| "");
-        complain!(
+        say_aside!(
             "anybody can use this link until {}{place}; `quorumfs token revoke {}` ends it",
             local_time::shown(&made.expires),
             made.id

@@ -21,7 +21,7 @@ use quorumfs_api::snapshots::{
 use quorumfs_api_client::{Node, encoded, has_error_code, json_of, present};
 use quorumfs_backup::url_of;
 use quorumfs_local::exit_codes::attention_if;
-use quorumfs_local::output::{complain, print_json, say};
+use quorumfs_local::output::{print_json, say, say_aside};
 use quorumfs_local::progress;
 use reqwest::Method;
 use serde_json::json;
@@ -228,7 +228,7 @@ pub fn run(
             )?;
             present(&made, json, |made: CreatedSnapshot| {
                 for token in made.unfinished_tokens {
-                    complain!(
+                    say_aside!(
                         "the snapshot lacks changes that a mount with the token '{token}' is still committing; take another one later to include them"
                     );
                 }
@@ -406,7 +406,7 @@ fn stream(node: &Node, name: &str, options: &SendArgs) -> anyhow::Result<()> {
     };
     match transfer(reuses) {
         Err(error) if reuses && error.is::<quorumfs_backup::Unusable>() => {
-            complain!(
+            say_aside!(
                 "the backup cannot use its earlier version of a file ({}); resending the changed files in full",
                 error.root_cause()
             );

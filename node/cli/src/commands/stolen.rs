@@ -24,7 +24,7 @@ use quorumfs_api::membership::{MembershipView, RemoveRequest};
 use quorumfs_api_client::{Connection, Node, decode, encoded, has_error_code};
 use quorumfs_local::exit_codes::{ATTENTION, FAILED};
 use quorumfs_local::local_time::shown;
-use quorumfs_local::output::{complain, confirm, printable, say};
+use quorumfs_local::output::{confirm, printable, say, say_aside};
 use quorumfs_proto::Sha256;
 use quorumfs_runtime::tls::fingerprint;
 use quorumfs_runtime::tls::issue::Subject;
@@ -156,7 +156,7 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
         );
     }
     if is_shut_out && plan.is_node {
-        complain!(
+        say_aside!(
             "the key of {} is shut out; its removal and the rotation follow",
             plan.name
         );
@@ -230,7 +230,7 @@ fn foreign_authority(connection: &Connection, plan: &Plan) -> Option<String> {
     if plan.is_node || administers || !plan.certificates.is_empty() {
         return Some(text.into());
     }
-    complain!("{text}");
+    say_aside!("{text}");
     None
 }
 
@@ -272,7 +272,7 @@ fn agree(wanted: &StolenArgs, plan: &Plan, is_new: bool, successor: Option<Strin
         );
     }
     let lines = steps.iter().chain(&plan.warnings).map(|line| printable(line));
-    complain!(
+    say_aside!(
         "the plan for {}:\n  {}",
         printable(&plan.name),
         lines.format("\n  ")
@@ -343,7 +343,7 @@ fn remove(node: &Node, slot: u16) -> Option<String> {
     {
         Ok(view) => {
             for note in view.warning.iter().chain(&view.removal) {
-                complain!("{note}");
+                say_aside!("{note}");
             }
             None
         }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::bail;
 use clap::Args;
 use quorumfs_api::load::SYNC_ATTRIBUTE;
-use quorumfs_local::output::{complain, printable, printable_path, quoted};
+use quorumfs_local::output::{printable, printable_path, quoted, say_aside};
 use quorumfs_proto::codec;
 use quorumfs_runtime::saved_queues::{QUEUE, SavedQueue};
 use rustix::io::Errno;
@@ -64,6 +64,6 @@ fn is_damaged(saved: &SavedQueue) -> bool {
 /// Names the saved queues of this user on standard error, which works without the cluster.
 pub fn name_saved_queues() {
     for saved in SavedQueue::all() {
-        complain!("{}", describe(&saved));
+        say_aside!("{}", describe(&saved));
     }
 }

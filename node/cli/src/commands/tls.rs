@@ -19,7 +19,7 @@ use clap::{Args, Subcommand, value_parser};
 use quorumfs_api::identities::{AdoptRequest, AuthorityView, CertificateRequest, NewCertificate};
 use quorumfs_api_client::{Connection, Node, decode, has_error_code, json_of, present};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
-use quorumfs_local::output::{complain, option, printable, quoted, say};
+use quorumfs_local::output::{option, printable, quoted, say, say_aside};
 use quorumfs_local::settings::{CA_DIRECTORY, Settings};
 use quorumfs_proto::Sha256;
 use quorumfs_runtime::atomic_file::{self, PRIVATE};
@@ -150,7 +150,7 @@ pub fn run(connection: &Connection, options: &TlsArgs, json: bool) -> anyhow::Re
             let reserved_slots = reserved_slots(dir)?.into_values().collect();
             let state = json_of(node.put("/authority", &AdoptRequest { key, reserved_slots })?)?;
             for text in doctor::settings_of_nodes(connection) {
-                complain!("{text}");
+                say_aside!("{text}");
             }
             state
         }
@@ -234,7 +234,7 @@ impl<'a> Signer<'a> {
             return Ok((Signer::Cluster(node), Some(state)));
         }
         if !is_trusted {
-            complain!(
+            say_aside!(
                 "the node on this machine does not trust the CA in {}; to use the cluster's, move {CA_KEY} away",
                 dir.display()
             );
@@ -253,7 +253,7 @@ impl<'a> Signer<'a> {
                     return Ok((Signer::Directory(dir, cluster), Some(state)));
                 }
                 Err(error) if has_error_code(&error, "no_authority") => {}
-                Err(_) => complain!("cannot ask the cluster, so a revoked key would not be noticed here"),
+                Err(_) => say_aside!("cannot ask the cluster, so a revoked key would not be noticed here"),
             }
         }
         Ok((Signer::Directory(dir, None), None))
@@ -324,7 +324,7 @@ fn issue(connection: &Connection, options: &TlsArgs, dir: &Path, mut subject: Su
     };
     let installed = settings.tls_cert.as_deref().filter(is_named);
     if let Some(old) = revoked.filter(|old| old.role == subject.role && installed.is_none()) {
-        complain!(
+        say_aside!(
             "the key in {} was revoked, so the new certificate has a new key",
             file.display()
         );

@@ -13,7 +13,7 @@ use quorumfs_api::access::{LINK_SCOPE, PASSWORD_SCOPE, TokenView};
 use quorumfs_api::people::{GroupView, PasswordLink, RemovedUser, UserRequest, UserView};
 use quorumfs_api_client::{Node, json_of, present};
 use quorumfs_local::local_time::shown;
-use quorumfs_local::output::{complain, confirm, print, printable, say, text_table};
+use quorumfs_local::output::{confirm, print, printable, say, say_aside, text_table};
 use reqwest::Method;
 
 use crate::credentials;
@@ -86,13 +86,13 @@ pub fn run(node: &Node, action: Option<&UserAction>, json: bool) -> anyhow::Resu
                 quota_bytes: quota.map(|size| size.as_u64()),
             };
             present(&node.post("/users", &request)?, json, |link: PasswordLink| {
-                complain!(
+                say_aside!(
                     "added {name}, with the ID {} and the home /{}",
                     link.user.uid,
                     printable(&link.user.home)
                 );
                 show_link(&link);
-                complain!(
+                say_aside!(
                     "if you use Samba, give its server the output of `quorumfs user export` with `systemd-sysusers -`, and \
                      run `smbpasswd -a {name}` there"
                 );
@@ -103,7 +103,7 @@ pub fn run(node: &Node, action: Option<&UserAction>, json: bool) -> anyhow::Resu
             let mut kept: Vec<TokenView> = node.get("/tokens")?;
             kept.retain(|token| token.user.as_ref() == Some(name) && token.scope != PASSWORD_SCOPE);
             if !kept.is_empty() {
-                complain!(
+                say_aside!(
                     "if the password was stolen, check these, which still work:{}",
                     lines(&kept)
                 );
@@ -130,14 +130,14 @@ pub fn run(node: &Node, action: Option<&UserAction>, json: bool) -> anyhow::Resu
 }
 
 fn show_link(link: &PasswordLink) {
-    complain!(
+    say_aside!(
         "send this link only to {}, who chooses a password with it. It works once, until {}",
         link.user.name,
         shown(&link.expires)
     );
     say!("{}", link.url);
     if let Some(warning) = &link.warning {
-        complain!("{warning}");
+        say_aside!("{warning}");
     }
 }
 
@@ -150,7 +150,7 @@ fn confirm_end_of_links(node: &Node, name: &str) -> anyhow::Result<()> {
     let mut links: Vec<TokenView> = node.get("/tokens")?;
     links.retain(|link| link.scope == LINK_SCOPE && link.user.as_deref() == Some(name));
     if !links.is_empty() {
-        complain!("{name} has share links:{}", lines(&links));
+        say_aside!("{name} has share links:{}", lines(&links));
         let question = "They end, unless you hand them over with --links-to USER.";
         ensure!(confirm(question)?, "nothing was changed");
     }

@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use clap::Subcommand;
 use quorumfs_api::health::{WebhookRequest, WebhookTest, WebhookView};
 use quorumfs_api_client::{Node, json_of, present};
-use quorumfs_local::output::{complain, printable, say};
+use quorumfs_local::output::{printable, say, say_aside};
 use reqwest::Method;
 
 #[derive(Debug, Subcommand)]
@@ -38,7 +38,7 @@ fn set(node: &Node, url: Option<&str>, json: bool) -> anyhow::Result<()> {
     let mut url = url.unwrap_or("-").to_string();
     if url == "-" {
         if std::io::stdin().is_terminal() {
-            complain!("paste the URL, and press Enter:");
+            say_aside!("paste the URL, and press Enter:");
         }
         url.clear();
         std::io::stdin()
@@ -62,10 +62,10 @@ fn show(node: &Node, json: bool) -> anyhow::Result<()> {
     present(&node.json("/webhook")?, json, |view: WebhookView| {
         match view.url {
             Some(url) => say!("{}", printable(&url)),
-            None => complain!("the cluster has no webhook; `quorumfs webhook set URL` sets one"),
+            None => say_aside!("the cluster has no webhook; `quorumfs webhook set URL` sets one"),
         }
         if let Some(host) = view.own_host {
-            complain!("this node has its own setting `webhook`, and sends to {host}");
+            say_aside!("this node has its own setting `webhook`, and sends to {host}");
         }
     })
 }

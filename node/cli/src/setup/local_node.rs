@@ -13,7 +13,7 @@ use clap::{Args, value_parser};
 use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::{Identity, Node, decode, json_of};
 use quorumfs_local::invitation::Credentials;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_local::progress::poll;
 use quorumfs_local::settings::{DEFAULT_FILE, Settings};
 use quorumfs_local::system;
@@ -71,7 +71,7 @@ impl NodeOptions {
                 .get(option.trim_end_matches("-port"))
                 .and_then(toml::Value::as_str);
             if wanted.is_some_and(|wanted| !set.unwrap_or_default().ends_with(&wanted)) {
-                complain!("--{option} was ignored, because it applies only to a new node");
+                say_aside!("--{option} was ignored, because it applies only to a new node");
             }
         }
     }
@@ -173,7 +173,7 @@ pub fn settings(
     table.insert("data".into(), data_directory::DEFAULT.into());
     let wildcard = hosts::wildcard(host, peer)?;
     if wildcard.is_some() {
-        complain!(
+        say_aside!(
             "{host} resolves to a loopback address on this machine, so the node listens on all addresses"
         );
     }
@@ -344,7 +344,7 @@ pub fn wait_until_ready(service: &Service) -> anyhow::Result<()> {
             (applied, since) = (now_applied, Instant::now());
         }
         if since.elapsed() > EXPLAIN_AFTER && !std::mem::replace(&mut has_explained, true) {
-            complain!("waiting for the node: {reason}");
+            say_aside!("waiting for the node: {reason}");
         }
         if since.elapsed() > SILENCE_TIMEOUT {
             let status = status

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, User, getgrouplist, setgid, setgroups, setsid, setuid};
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_local::settings::DEFAULT_FILE;
 use quorumfs_local::system::{self, systemctl};
 use quorumfs_runtime::Retry;
@@ -172,7 +172,7 @@ impl Service {
 
     pub fn warn_if_unmanaged(&self) {
         if !self.has_unit {
-            complain!(
+            say_aside!(
                 "systemd does not manage the node, so it runs in the background and logs to {LOG_FILE}. At boot, have \
                  `quorumfs-node --config {DEFAULT_FILE}` started as the user quorumfs."
             );

@@ -14,7 +14,7 @@ use quorumfs_api::files::{QuotaRequest, QuotaView};
 use quorumfs_api::identities::AuthorityView;
 use quorumfs_api::membership::MembershipView;
 use quorumfs_api_client::{Node, decode, encoded, files, tokens, unless};
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::tls::certificates_in;
 use reqwest::Method;
@@ -201,7 +201,7 @@ impl Cluster {
             token.name == name && token.directory == path && token.id != created.view.id && !is_used
         };
         if let Err(error) = self.revoke_where(is_old) {
-            complain!("the old tokens of /{path} remain until the next renewal: {error:#}");
+            say_aside!("the old tokens of /{path} remain until the next renewal: {error:#}");
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use quorumfs_api::membership::MembershipView;
 use quorumfs_api_client::contact::{first_ready, next_addresses, random_text};
 use quorumfs_api_client::{Connection, Node};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_proto::Sha256;
 use quorumfs_runtime::atomic_file::{self, PRIVATE};
 use quorumfs_runtime::tls::certificates_in;
@@ -160,7 +160,7 @@ impl Contact {
         if let Err(error) = &saved
             && !*has_failed
         {
-            complain!(
+            say_aside!(
                 "cannot write {}, which is needed once the nodes or the CA are replaced: {error}",
                 file.display()
             );

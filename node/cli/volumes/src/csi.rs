@@ -21,7 +21,7 @@ use quorumfs_csi::controller_server::ControllerServer;
 use quorumfs_csi::identity_server::IdentityServer;
 use quorumfs_csi::node_server::NodeServer;
 use quorumfs_csi::*;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_runtime::this_machine::host_name;
 use tokio::net::UnixListener;
 use tonic::{Code, Request, Response, Status};
@@ -78,7 +78,7 @@ impl Driver {
             }
             driver.drafts.sweep();
             if let Err(error) = driver.worker.report_dead_mounts() {
-                complain!("cannot look for dead mounts: {error:#}");
+                say_aside!("cannot look for dead mounts: {error:#}");
             }
         };
         // The next refresh tries again.
@@ -141,7 +141,7 @@ fn status_of(error: &anyhow::Error) -> Status {
         None => Status::unavailable(format!("{error:#}")),
     };
     if status.code() != Code::Aborted {
-        complain!("a CSI call has failed: {}", status.message());
+        say_aside!("a CSI call has failed: {}", status.message());
     }
     status
 }

@@ -27,7 +27,7 @@ use axum::http::{StatusCode, Uri, header};
 use axum::response::IntoResponse;
 use parking_lot::Mutex;
 use quorumfs_api::access::TokenView;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use serde_json::{Value, json};
 
 use self::caller::Caller;
@@ -139,11 +139,11 @@ impl Plugin {
                 .and(plugin.release_unused(catalog, None))
                 .and(plugin.protect_asked(catalog))
             {
-                complain!("cannot release or protect a volume yet: {error:#}");
+                say_aside!("cannot release or protect a volume yet: {error:#}");
             }
             for directory in [plugin.directory, crate::csi::ids::TOP] {
                 if let Err(error) = catalog.cluster.close(directory, false) {
-                    complain!("cannot close /{directory} to other users yet: {error:#}");
+                    say_aside!("cannot close /{directory} to other users yet: {error:#}");
                 }
             }
             Ok(())
@@ -261,7 +261,7 @@ impl Plugin {
         let turn = self.host.turns.of(&request.name);
         let guard = turn.lock();
         if let Err(error) = change(self, &request) {
-            complain!("{method} {}: {error:#}", request.name);
+            say_aside!("{method} {}: {error:#}", request.name);
             if error.to_string() == DEFERRED {
                 if caller.starts_all {
                     self.deferred_at_boot.lock().insert(request.name.clone());
@@ -309,7 +309,7 @@ impl Plugin {
             match &result {
                 Ok(_) => *outage = None,
                 Err(error) if outage.is_none() => {
-                    complain!("reporting the last known volumes until this is resolved: {error:#}");
+                    say_aside!("reporting the last known volumes until this is resolved: {error:#}");
                     *outage = Some(Instant::now());
                 }
                 Err(_) => {}
@@ -329,7 +329,7 @@ impl Plugin {
             .lock()
             .update(version, |known| known.clone_from(&names));
         for name in std::mem::take(&mut *self.unanswered.lock()).intersection(&names) {
-            complain!(
+            say_aside!(
                 "the volume {name} was requested during an outage, before this machine knew of it. Docker may have created an \
                  empty local volume instead; check the driver in `docker volume inspect {name}`"
             );
@@ -501,7 +501,7 @@ impl Plugin {
         let name = &request.name;
         self.host.set_user(name, &request.user, false)?;
         if self.host.unmount_if_unused(name)? == Unmount::Committing {
-            complain!("the volume {name} stays mounted until the cluster has committed its changes");
+            say_aside!("the volume {name} stays mounted until the cluster has committed its changes");
         }
         Ok(())
     }

@@ -24,7 +24,7 @@ use anyhow::{Context as _, ensure};
 use nix::mount::{MntFlags, umount2};
 use quorumfs_api_client::token_id;
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_local::programs::{mount_program, outside_service, run, run_within};
 use quorumfs_local::system;
 use quorumfs_proto::Sha256;
@@ -316,7 +316,7 @@ impl Host {
             if let Some(_turn) = self.turns.of(&name).try_lock()
                 && let Err(error) = self.unmount_if_unused(&name)
             {
-                complain!("cannot tidy up the volume {name} yet: {error:#}");
+                say_aside!("cannot tidy up the volume {name} yet: {error:#}");
             }
         }
     }
@@ -369,7 +369,7 @@ impl Host {
             if !condition.is_broken() {
                 return Ok(Some(condition));
             }
-            complain!("detaching the volume {name}, because {condition}");
+            say_aside!("detaching the volume {name}, because {condition}");
             umount2(&mount.path, MntFlags::MNT_DETACH).or_cannot("detach", &mount.path)?;
             first.get_or_insert(condition);
         }

@@ -35,7 +35,7 @@ use itertools::Itertools as _;
 use nix::sys::stat::{Mode, umask};
 use quorumfs_api_client::{Connection, Node};
 use quorumfs_local::joined_mounts::FILESYSTEM_TYPE;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_local::progress::poll;
 use quorumfs_runtime::mount_table;
 use tokio::signal::unix::{SignalKind, signal};
@@ -137,7 +137,7 @@ pub fn run(connection: &'static Connection, options: &Options) -> anyhow::Result
         return Err(error);
     }
     if let Err(error) = serve(connection, options, directory) {
-        complain!("{error:#}");
+        say_aside!("{error:#}");
         std::process::exit(EXIT_TEMPORARY);
     }
     Ok(())
@@ -157,7 +157,7 @@ fn serve(connection: &'static Connection, options: &Options, directory: &'static
     // The path of the state directory may be too long for a socket, which must not take Docker's volumes
     // away.
     let csi_listener =
-        listen(&host.state.join(CSI_SOCKET)).inspect_err(|error| complain!("CSI is off: {error:#}"));
+        listen(&host.state.join(CSI_SOCKET)).inspect_err(|error| say_aside!("CSI is off: {error:#}"));
     let location = durable_location(&options.state);
     let mut restarts = options.restart_containers.then(|| Restarts::load(&location));
     let contact = Arc::new(Contact::new(connection, location));
@@ -176,7 +176,7 @@ fn serve(connection: &'static Connection, options: &Options, directory: &'static
         if let Some(restarts) = &mut restarts
             && let Err(error) = restarts.run(&host, |name| repaired.replace_if_dead(name))
         {
-            complain!("cannot look for dead mounts: {error:#}");
+            say_aside!("cannot look for dead mounts: {error:#}");
         }
         host.tidy();
         csi_host.tidy();
@@ -186,7 +186,7 @@ fn serve(connection: &'static Connection, options: &Options, directory: &'static
     repeat(RESUME_INTERVAL, move || resumed.resume(start_deferred))?;
 
     sd_notify::notify(&[sd_notify::NotifyState::Ready]).context("cannot notify systemd")?;
-    complain!(
+    say_aside!(
         "serving the volumes in /{directory} on {}",
         options.socket.display()
     );

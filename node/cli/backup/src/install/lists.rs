@@ -6,7 +6,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_proto::FileKind;
 
 use crate::description::MANIFEST;
@@ -84,7 +84,7 @@ impl Lists {
 
     pub(super) fn add_rejected(&mut self, path: &[u8], reason: &io::Error) {
         if self.totals.rejected.len() < super::NAMED_MAX {
-            complain!(
+            say_aside!(
                 "skipped {}, because the backup's disk rejects it ({reason}); rename it",
                 shown(path)
             );

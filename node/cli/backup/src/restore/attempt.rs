@@ -9,7 +9,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use quorumfs_api::restores::{OWED_MAX, RestoreAttempt, RestoreUpdate, UnfinishedRestore};
 use quorumfs_api_client::{Node, encoded};
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 
 use super::Mode;
 use super::cluster::Cluster;
@@ -151,7 +151,7 @@ impl Drop for Attempt<'_> {
         if self.is_tentative
             && let Err(error) = record(self.node, &self.path, self.found())
         {
-            complain!(
+            say_aside!(
                 "the cluster reports this restore as unfinished until you repeat or abandon it: {error:#}"
             );
         }

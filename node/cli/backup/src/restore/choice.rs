@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::ensure;
 use quorumfs_api::restores::UnfinishedRestore;
 use quorumfs_api_client::Node;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_local::tree::split;
 
 use super::Restore;
@@ -38,7 +38,7 @@ pub fn choose(
              --generation, from those that `quorumfs backup list` shows",
             dir.display()
         );
-        complain!(
+        say_aside!(
             "continuing the unfinished restore from the generation {name}; --generation chooses another"
         );
         return find(dir, Some(&name));
@@ -49,7 +49,7 @@ pub fn choose(
     {
         Some(index) if index + 1 < all.len() => {
             let name = &all[index].name;
-            complain!(
+            say_aside!(
                 "using the generation {name}, because the newer ones were taken while a restore of {} was unfinished",
                 shown(options.top())
             );

@@ -10,7 +10,7 @@ use quorumfs_api_client::contact::random_text;
 use quorumfs_api_client::files::ATTACHMENTS;
 use quorumfs_api_client::{Node, decode};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_local::temporary_mount::{TemporaryMount, Watchdog};
 
 use crate::local::create_private_dirs;
@@ -41,7 +41,7 @@ pub(super) struct MountToken<'a> {
 impl Drop for MountToken<'_> {
     fn drop(&mut self) {
         if let Err(error) = self.node.delete(&format!("/tokens/{}", self.id)) {
-            complain!("cannot revoke the mount token {}: {error:#}", self.id);
+            say_aside!("cannot revoke the mount token {}: {error:#}", self.id);
         }
     }
 }

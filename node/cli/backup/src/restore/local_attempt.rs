@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_runtime::atomic_file::{self, Flush, PRIVATE};
 use ring::digest::{SHA256, digest};
 
@@ -55,7 +55,7 @@ impl LocalAttempt {
         let recorded = create_private_dirs(&self.directory)
             .and_then(|()| atomic_file::replace(&self.file, name, PRIVATE, Flush::ContentsAndName));
         if let Err(error) = recorded.or_cannot("write", &self.file) {
-            complain!(
+            say_aside!(
                 "if you have to repeat this restore, add --generation {}: {error:#}",
                 generation.name
             );

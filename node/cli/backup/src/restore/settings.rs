@@ -12,7 +12,7 @@ use quorumfs_api::access::TokenView;
 use quorumfs_api::restores::RestoredDirectory;
 use quorumfs_api::transfer::SavedSettings;
 use quorumfs_api_client::{Node, encoded, error_code};
-use quorumfs_local::output::{complain, printable, say};
+use quorumfs_local::output::{printable, say, say_aside};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -202,13 +202,13 @@ impl<'a> Settings<'a> {
             Ok(()) => {
                 self.counts.restored += 1;
                 if let (Kind::Public, path) = key {
-                    complain!(
+                    say_aside!(
                         "{} is public, as in the backup; `quorumfs public remove` makes it private",
                         shown(path)
                     );
                 }
                 if key.0 == Kind::People {
-                    complain!(
+                    say_aside!(
                         "the users have no passwords yet; `quorumfs user password NAME` prints a link for each"
                     );
                 }
@@ -226,7 +226,7 @@ impl<'a> Settings<'a> {
     }
 
     fn fail(&mut self, (kind, path): &Key, inode: u64, error: &anyhow::Error) {
-        complain!("{}: cannot restore the {kind}: {error:#}", shown(path));
+        say_aside!("{}: cannot restore the {kind}: {error:#}", shown(path));
         self.counts.failed += 1;
         self.failed.insert(inode);
     }

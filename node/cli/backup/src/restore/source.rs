@@ -13,7 +13,7 @@ use std::path::Path;
 use anyhow::{Context as _, bail};
 use quorumfs_api::transfer::{Details, SavedSettings, Version};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_local::tree::{Directory, Entry, split};
 use quorumfs_proto::FileKind;
 
@@ -93,7 +93,7 @@ impl<'a> Source<'a> {
         let source = match listed {
             Some(source) => source,
             None => {
-                complain!(
+                say_aside!(
                     "the backup has no intact manifest, so its files are restored as they are; some may be missing or corrupt \
                      without notice"
                 );
@@ -304,7 +304,7 @@ impl<'a> Source<'a> {
 
     fn fault(&mut self, path: &[u8], reason: &str) {
         self.faults += 1;
-        complain!("{}: {reason}", shown(path));
+        say_aside!("{}: {reason}", shown(path));
     }
 }
 

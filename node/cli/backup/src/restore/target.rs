@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, ensure};
 use quorumfs_api::transfer::Details;
 use quorumfs_local::file_errors::FileContext as _;
-use quorumfs_local::output::{complain, printable_path};
+use quorumfs_local::output::{printable_path, say_aside};
 use quorumfs_local::tree::{Directory, relative, split};
 
 use super::access;
@@ -231,7 +231,7 @@ impl<'a> Target<'a> {
         };
         let name = match state.cluster.save() {
             Err(error) if !is_required => {
-                complain!("cannot take a snapshot, so the restore only adds files: {error:#}");
+                say_aside!("cannot take a snapshot, so the restore only adds files: {error:#}");
                 return Ok(None);
             }
             saved => saved.context(

@@ -21,7 +21,7 @@ use quorumfs_backup::job::schedule::Schedule;
 use quorumfs_backup::job::{contact, probe, timer};
 use quorumfs_backup::{Destination, Retention};
 use quorumfs_local::invitation::BACKUP_PREFIX;
-use quorumfs_local::output::{complain, print_json, printable, printable_path, say};
+use quorumfs_local::output::{print_json, printable, printable_path, say, say_aside};
 use quorumfs_local::paste;
 use quorumfs_local::programs::mount_program;
 use serde_json::json;
@@ -191,7 +191,7 @@ fn check_system_disk(job: &mut LocalJob, dir: &Path, has_consent: bool) -> anyho
             || job.destinations.iter().any(is_there),
         "{dir} is on the system disk, unlike the job's backups so far; mount the backup disk, or add --accept-system-disk"
     );
-    complain!(
+    say_aside!(
         "{dir} is on the system disk, which the backup may fill; if it should be on another disk, mount that and repeat this"
     );
     job.uses_system_disk = true;

@@ -9,7 +9,7 @@ use quorumfs_backup::job::local::Store;
 use quorumfs_backup::job::{contact, marker};
 use quorumfs_backup::{Destination, Retention};
 use quorumfs_local::exit_codes::attention_if;
-use quorumfs_local::output::{complain, operands, print_json, say};
+use quorumfs_local::output::{operands, print_json, say, say_aside};
 use serde_json::json;
 
 use super::PruneArgs;
@@ -38,12 +38,12 @@ pub fn run(store: &Store, wanted: &PruneArgs, json: bool) -> anyhow::Result<Exit
         let was_corrupt = !corruption.generations()?.is_empty();
         let needed = contact::connect(&mut job).map(|(_, contact)| contact.needed_generations);
         let needed = needed.inspect_err(|error| {
-            complain!("cannot ask the cluster whether an unfinished restore needs a generation: {error:#}");
+            say_aside!("cannot ask the cluster whether an unfinished restore needs a generation: {error:#}");
         });
         let pruned = destination.remove(&names, &needed.unwrap_or_default())?;
         corruption.forget(&pruned)?;
         if was_corrupt && let Err(error) = corruption.announce(&mut job) {
-            complain!("the cluster hears of this with the next run: {error:#}");
+            say_aside!("the cluster hears of this with the next run: {error:#}");
         }
         pruned
     };
@@ -58,7 +58,7 @@ pub fn run(store: &Store, wanted: &PruneArgs, json: bool) -> anyhow::Result<Exit
         }
     }
     for name in names.iter().filter(|name| !pruned.contains(name)) {
-        complain!(
+        say_aside!(
             "{name} stays, because a restore or verification is reading it, or an unfinished restore needs it; try again afterwards"
         );
     }

@@ -14,7 +14,7 @@ use quorumfs_local::exit_codes::{ATTENTION, FAILED, attention_if};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::Column::{Left, Right};
 use quorumfs_local::output::{
-    complain, print, print_json, printable, printable_path, say, table, text_table,
+    print, print_json, printable, printable_path, say, say_aside, table, text_table,
 };
 use serde_json::json;
 
@@ -75,7 +75,7 @@ pub fn jobs(connection: &Connection, store: &Store, json: bool) -> anyhow::Resul
             Ok((_, contact)) if jobs.iter().any(|known| known.created == contact.job.created) => {}
             Ok((_, contact)) => jobs.push(contact.job),
             Err(error) => {
-                complain!("{error:#}");
+                say_aside!("{error:#}");
                 has_failed = true;
             }
         }
@@ -216,7 +216,7 @@ pub fn verify(
         say!("{summary}; check the disk. The next run fetches them again if the cluster still has them.");
     }
     for excluded in &generation.omissions.excluded {
-        complain!("{excluded}");
+        say_aside!("{excluded}");
     }
     let job = job.or_else(|| job_of(store, generation.destination()));
     anyhow::ensure!(
@@ -240,7 +240,7 @@ pub fn verify(
             .and_then(|(node, _)| contact::change(&mut job, &node, action, &json!({"error": summary})))
             .and_then(|_| corruption.announce(&mut job));
         if let Err(error) = told {
-            complain!("the cluster has not recorded this result: {error:#}");
+            say_aside!("the cluster has not recorded this result: {error:#}");
         }
     }
     Ok(attention_if(found.corrupt > 0))

@@ -11,7 +11,7 @@ use quorumfs_backup::job::local::Store;
 use quorumfs_backup::job::marker::locate;
 use quorumfs_backup::{Generation, LocalAttempt, Mode, Restore, Restored, begun_in_cluster, choose};
 use quorumfs_local::exit_codes::attention_if;
-use quorumfs_local::output::{complain, operands, print_json, printable_path, say};
+use quorumfs_local::output::{operands, print_json, printable_path, say, say_aside};
 use quorumfs_local::tree::relative;
 use serde_json::json;
 
@@ -69,7 +69,7 @@ pub fn run(
         summarize(&restored, &generation, options.mode);
     }
     if !generation.is_complete {
-        complain!(
+        say_aside!(
             "this generation is incomplete, so some files are older or missing; `quorumfs backup list {}` shows the others",
             operands([&dir])
         );
@@ -80,10 +80,10 @@ pub fn run(
         } else {
             "were not"
         };
-        complain!("{} files or settings {verb} restored", restored.failed);
+        say_aside!("{} files or settings {verb} restored", restored.failed);
     }
     if restored.is_unfinished {
-        complain!("the restore is unfinished until you repeat it successfully, or add --abandon");
+        say_aside!("the restore is unfinished until you repeat it successfully, or add --abandon");
     }
     Ok(attention_if(restored.failed > 0 || !generation.is_complete))
 }

@@ -24,7 +24,7 @@ use quorumfs_backup::job::local::{LocalJob, Running, Store};
 use quorumfs_backup::job::marker::{self, CONSENT, Marker};
 use quorumfs_backup::{Destination, Generation, OtherFilesystem, Outcome, Pull, overview};
 use quorumfs_local::exit_codes::attention_if;
-use quorumfs_local::output::{complain, print_json, printable, printable_path, say};
+use quorumfs_local::output::{print_json, printable, printable_path, say, say_aside};
 use quorumfs_local::temporary_mount::TemporaryMount;
 use quorumfs_proto::name::is_plain;
 use quorumfs_runtime::mount_string::MountString;
@@ -97,7 +97,7 @@ fn announce_corruption(store: &Store, job: &mut LocalJob, contact: &BackupContac
     if (!is_intact || contact.job.is_corrupt())
         && let Err(error) = corruption.announce(job)
     {
-        complain!("cannot tell the cluster which generations are corrupt: {error:#}");
+        say_aside!("cannot tell the cluster which generations are corrupt: {error:#}");
     }
 }
 
@@ -146,7 +146,7 @@ impl Run<'_> {
             self.job.schedule.failed_s = Some(Timestamp::now().as_second());
         }
         if let Err(error) = self.store.save(&self.job).and(reported) {
-            complain!("cannot record the failure: {error:#}");
+            say_aside!("cannot record the failure: {error:#}");
         }
     }
 
@@ -193,7 +193,7 @@ impl Run<'_> {
         // A restore may have begun during this run.
         match contact::connect(&mut self.job) {
             Ok((_, contact)) => pruned.extend(prune(&contact)?),
-            Err(error) => complain!("the backup is complete, but the next run has to prune: {error:#}"),
+            Err(error) => say_aside!("the backup is complete, but the next run has to prune: {error:#}"),
         }
         if json {
             print_json(json!({"generation": generation, "outcome": outcome, "pruned": pruned}));
@@ -223,7 +223,7 @@ impl Run<'_> {
                 Ok((node, _)) if node.addresses() != self.node.addresses() => self.node = node,
                 _ => break,
             }
-            complain!("{error:#}; continuing with {}", self.node.addresses().join(","));
+            say_aside!("{error:#}; continuing with {}", self.node.addresses().join(","));
             received = destination.receive(&self.node, pull);
         }
         received.map_err(|error| {
@@ -248,7 +248,7 @@ impl Run<'_> {
         let exclusions = overview(&self.node, &snapshot)?.settings.exclusions;
         for path in exclusions.into_iter().filter(|path| path != ATTACHMENTS) {
             let path = printable(&percent_decode_str(&path).decode_utf8_lossy());
-            complain!("./{path} is excluded from snapshots, so its contents are not backed up");
+            say_aside!("./{path} is excluded from snapshots, so its contents are not backed up");
         }
         let access = &self.job.access;
         let mount_string = MountString {

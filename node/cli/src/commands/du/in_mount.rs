@@ -13,7 +13,7 @@ use quorumfs_api_client::present;
 use quorumfs_local::exit_codes::ATTENTION;
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::joined_mounts::locate;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 
 use super::print_usage;
 
@@ -55,7 +55,7 @@ pub fn show(path: &str, json: bool) -> anyhow::Result<ExitCode> {
     if count.denied == 0 {
         return Ok(ExitCode::SUCCESS);
     }
-    complain!(
+    say_aside!(
         "the totals are too low, because this user may not read {} of the directories; repeat the command as root",
         count.denied
     );

@@ -16,7 +16,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context as _, ensure};
 use nix::libc::{S_IRWXU, S_ISGID};
 use quorumfs_local::file_errors::FileContext as _;
-use quorumfs_local::output::{complain, printable};
+use quorumfs_local::output::{printable, say_aside};
 use quorumfs_local::tar_members::TarStream;
 use quorumfs_local::tree::{Directory, Draft, Entry, Place, is_rejection, occupant, sets_links};
 use tar::Header;
@@ -31,7 +31,7 @@ pub fn unless_rejected(result: anyhow::Result<()>, path: &Path) -> anyhow::Resul
     let Some(reason) = cause.filter(|error| concerns_entry(error)) else {
         return result.map(|()| true).or_cannot("write", path);
     };
-    complain!(
+    say_aside!(
         "skipped {}, because the disk rejects it ({reason})",
         printable(&path.to_string_lossy())
     );

@@ -15,7 +15,7 @@ use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::joined_mounts::{JoinedMount, locate};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::Column::{Left, Right};
-use quorumfs_local::output::{complain, print, print_json, printable, say, table};
+use quorumfs_local::output::{print, print_json, printable, say, say_aside, table};
 use quorumfs_proto::InodeNumber;
 use serde::Serialize;
 use serde_json::json;
@@ -42,7 +42,7 @@ pub fn show(path: &str, json: bool) -> anyhow::Result<()> {
         _ => Vec::new(),
     };
     if search.was_denied {
-        complain!("this user may not read some snapshots, which are left out");
+        say_aside!("this user may not read some snapshots, which are left out");
     }
     ensure!(
         present.is_some() || !found.is_empty(),

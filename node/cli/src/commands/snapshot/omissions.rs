@@ -9,7 +9,7 @@ use quorumfs_api_client::files::{EXCLUSIONS, exclusion_of};
 use quorumfs_api_client::{Node, decode, encoded, present};
 use quorumfs_local::local_time;
 use quorumfs_local::output::Column::Left;
-use quorumfs_local::output::{complain, confirm, print, printable, say, table};
+use quorumfs_local::output::{confirm, print, printable, say, say_aside, table};
 use quorumfs_local::progress::poll;
 use reqwest::Method;
 
@@ -153,7 +153,7 @@ fn wait(node: &Node, url: &str, work: &str) -> anyhow::Result<()> {
         // Cron and scripts take any text on standard error for a problem, and a purge can normally take this
         // long.
         if polls == SILENT_POLLS && io::stderr().is_terminal() {
-            complain!("the cluster is {work}; it continues if you interrupt this command");
+            say_aside!("the cluster is {work}; it continues if you interrupt this command");
         }
         polls += 1;
         Ok(None)

@@ -16,7 +16,7 @@ use quorumfs_api::identities::{
 use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, users_of};
 use quorumfs_api_client::{Connection, Node, decode};
 use quorumfs_local::local_time;
-use quorumfs_local::output::{complain, confirm, print_json, printable, say};
+use quorumfs_local::output::{confirm, print_json, printable, say, say_aside};
 use quorumfs_runtime::Retry;
 use quorumfs_runtime::tls::certificates_in;
 
@@ -55,7 +55,7 @@ pub fn run(connection: &Connection, wanted: &RotateArgs, json: bool) -> anyhow::
         }
         step(&node, RotationAction::Cancel, None)?;
         wait(connection, Option::is_none)?;
-        complain!("no rotation is in progress now");
+        say_aside!("no rotation is in progress now");
         return Ok(());
     }
     require_token(connection)?;
@@ -118,7 +118,7 @@ pub fn finish(connection: &Connection, rotation: &RotationView) -> anyhow::Resul
     if rotation.stage == "trust" {
         step(&Node::of(connection)?, RotationAction::Switch, None)?;
     }
-    complain!("step 3 of 3: the nodes replace their keys and drop the old CA, also without this command");
+    say_aside!("step 3 of 3: the nodes replace their keys and drop the old CA, also without this command");
     let after = wait(connection, Option::is_none)?;
     ensure!(
         after.fingerprint.as_ref() == Some(&rotation.fingerprint),
@@ -183,7 +183,7 @@ fn wait(
                 "the rotation is not finished; remove the cause, and while `quorumfs tls status` shows it, {RESUME}:\n  {reason}"
             );
         } else if since.elapsed() > EXPLAIN_AFTER && !std::mem::replace(&mut has_explained, true) {
-            complain!("waiting for:\n  {reason}");
+            say_aside!("waiting for:\n  {reason}");
         }
         Retry::every(POLL_INTERVAL).again_blocking();
     }
@@ -205,7 +205,7 @@ impl Missed {
 
 /// Waits until nodes and mounts have the new CA, and says what the switch will end.
 pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Result<Missed> {
-    complain!("step 1 of 3: the nodes save the new CA");
+    say_aside!("step 1 of 3: the nodes save the new CA");
     let state = wait(connection, |now| {
         now.as_ref().is_none_or(|now| now.waiting_for.is_empty())
     })?;
@@ -221,7 +221,7 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
         );
     }
 
-    complain!("step 2 of 3: the connected mounts save the new CA");
+    say_aside!("step 2 of 3: the connected mounts save the new CA");
     let next = &rotation.fingerprint;
     let retry = Retry::every(POLL_INTERVAL).within(MOUNTS_TIMEOUT);
     let mut mounts: Vec<MountView> = node.get("/mounts")?;
@@ -261,13 +261,13 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
     absent.extend(wait_for_plugins(&tokens, &idle, &machines));
     let missed = Missed { mounted, absent };
     if !missed.all().is_empty() {
-        complain!(
+        say_aside!(
             "these clients have not confirmed the new CA, and lose access without it:\n  {}",
             missed.all().join("\n  ")
         );
     }
     name_other_clients(&node, &tokens, &machines)?;
-    complain!(
+    say_aside!(
         "the switch ends all open invitations and all certificates of the old CA; HTTP and S3 clients need the new ca.pem"
     );
     Ok(missed)
@@ -310,7 +310,7 @@ fn name_other_clients(node: &Node, tokens: &[TokenView], machines: &[MachineView
     });
     let titles = named.map(|machine| printable(&machine.title())).join(", ");
     if !titles.is_empty() {
-        complain!(
+        say_aside!(
             "these have API tokens or certificates; give them the new ca.pem, and renew their certificates: {titles}"
         );
     }
@@ -350,7 +350,7 @@ fn wait_for_plugins(tokens: &[TokenView], idle: &[&TokenView], machines: &[Machi
     };
     // A plugin without volumes shows only as the token with which it administers them.
     if !others.is_empty() || !idle.iter().all(is_followed) {
-        complain!("waiting for any volume plugins; one that is not running may need the new ca.pem");
+        say_aside!("waiting for any volume plugins; one that is not running may need the new ca.pem");
         Retry::every(quorumfs_volumes::LEARNING_TIME).again_blocking();
     }
     let workers = others
@@ -369,7 +369,7 @@ fn warn_of_theft(node: &Node) -> anyhow::Result<()> {
     if node.get::<TheftsView>("/thefts")?.exposed {
         return Ok(());
     }
-    complain!("after a theft, the certificates of clients can be renewed only after the switch");
+    say_aside!("after a theft, the certificates of clients can be renewed only after the switch");
     let tokens: Vec<TokenView> = node.get("/tokens")?;
     let keys = Vec::from_iter(
         tokens
@@ -378,7 +378,7 @@ fn warn_of_theft(node: &Node) -> anyhow::Result<()> {
             .map(describe),
     );
     if !keys.is_empty() {
-        complain!(
+        say_aside!(
             "it also ends the S3 keys and share links of these; `quorumfs token s3 ID` then prints new keys:\n  {}",
             keys.join("\n  ")
         );

@@ -3,7 +3,7 @@
 
 use quorumfs_api::access::S3Credentials;
 use quorumfs_api_client::Node;
-use quorumfs_local::output::{complain, printable, quoted, say};
+use quorumfs_local::output::{printable, quoted, say, say_aside};
 
 use super::S3Format;
 
@@ -17,7 +17,7 @@ pub fn print(node: &Node, keys: &S3Credentials, format: S3Format) -> anyhow::Res
     let secret = &*keys.secret_access_key;
     let region = &*keys.region;
     let endpoint = keys.endpoint.as_deref().unwrap_or_else(|| {
-        complain!(
+        say_aside!(
             "this node does not serve S3, so the endpoint is a placeholder; set `s3 = \"HOST:PORT\"` in its config file, \
              restart it, and run `quorumfs token s3 {id}`"
         );

@@ -20,7 +20,7 @@ use quorumfs_api::snapshots::{NewSnapshot, RestoreRequest, Restored};
 use quorumfs_api_client::files::{VOLUME_DRAFTS as DRAFTS, exclusion_of};
 use quorumfs_api_client::{decode, encoded};
 use quorumfs_local::file_errors::FileContext as _;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_local::temporary_mount::{self, TemporaryMount};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use tonic::Status;
@@ -112,7 +112,7 @@ impl Drafts {
                 && !self.active.lock().contains(&name)
                 && let Err(error) = self.remove(&cluster, &name)
             {
-                complain!("cannot remove /{DRAFTS}/{name} yet: {error:#}");
+                say_aside!("cannot remove /{DRAFTS}/{name} yet: {error:#}");
             }
         }
     }

@@ -17,7 +17,7 @@ use quorumfs_api::machines::MachineView;
 use quorumfs_api_client::has_error_code;
 use quorumfs_csi::identity_client::IdentityClient;
 use quorumfs_csi::{BoolValue, Empty, ProbeResponse};
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_runtime::this_machine;
 use tokio::sync::Notify;
 use tonic::Response;
@@ -118,7 +118,7 @@ impl Readiness {
             if self.failures.fetch_add(1, Ordering::Relaxed) + 1 >= FAILURES_MAX
                 && self.was_ready.swap(false, Ordering::Relaxed)
             {
-                complain!("dropping the connections of the CSI sidecars: {problem}");
+                say_aside!("dropping the connections of the CSI sidecars: {problem}");
                 self.failures.store(0, Ordering::Relaxed);
                 self.lost.notify_one();
             }

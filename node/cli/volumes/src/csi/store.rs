@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail};
 use quorumfs_api::files::{DirectoryQuota, FileEntry};
 use quorumfs_api_client::files::{ATTACHMENTS, EXCLUSIONS, exclusion_of};
 use quorumfs_api_client::{encoded, files, unless};
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
@@ -97,7 +97,7 @@ pub fn exclude_attachments(cluster: &Cluster) {
     };
     // The next refresh tries again.
     if let Err(error) = exclude() {
-        complain!("cannot exclude /{ATTACHMENTS} from snapshots yet: {error:#}");
+        say_aside!("cannot exclude /{ATTACHMENTS} from snapshots yet: {error:#}");
     }
 }
 

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use quorumfs_csi::*;
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::joined_mounts::FILESYSTEM_TYPE;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_runtime::mount_table::Mount;
 use tonic::Status;
 
@@ -127,7 +127,7 @@ impl Worker {
                         .lines()
                         .filter_map(|line| line.rsplit(':').next())
                         .max_by_key(|path| path.len());
-                    complain!(
+                    say_aside!(
                         "{} in {} still has a dead mount of the volume {name}; restart its container, or delete its pod",
                         process.display(),
                         group.unwrap_or_default()

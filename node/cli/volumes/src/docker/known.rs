@@ -13,7 +13,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::Context as _;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_runtime::atomic_file::{self, ORDINARY};
 
 use crate::request::VolumeName;
@@ -89,7 +89,7 @@ impl KnownVolumes {
         if let Err(error) = &saved
             && self.is_saved
         {
-            complain!(
+            say_aside!(
                 "cannot store the list of volumes, which is needed after a restart during an outage: {error:#}"
             );
         }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use quorumfs_local::file_errors::FileContext as _;
-use quorumfs_local::output::complain;
+use quorumfs_local::output::say_aside;
 use quorumfs_local::programs::{self, outside_service, run_within};
 use quorumfs_runtime::Backoff;
 use quorumfs_runtime::atomic_file::{self, PRIVATE};
@@ -129,8 +129,8 @@ impl Restarts {
                     self.tolerated.insert(name, binds);
                     continue;
                 }
-                Ok(count) => complain!("restarted the containers of the volume {name} ({count})"),
-                Err(error) => complain!("cannot restart the containers of the volume {name} yet: {error:#}"),
+                Ok(count) => say_aside!("restarted the containers of the volume {name} ({count})"),
+                Err(error) => say_aside!("cannot restart the containers of the volume {name} yet: {error:#}"),
             }
             let first = (Instant::now(), Backoff::new(PAUSE_MIN, PAUSE_MAX));
             let (due, pauses) = self.attempts.entry(name).or_insert(first);
@@ -156,7 +156,7 @@ impl Restarts {
             }
         }
         if !affected.is_empty() {
-            complain!("the containers of the volume {name} have lost their mount; stopping them");
+            say_aside!("the containers of the volume {name} have lost their mount; stopping them");
             self.pending
                 .entry(name.clone())
                 .or_default()
@@ -207,10 +207,10 @@ pub fn start_deferred(name: &VolumeName, is_boot: bool) {
             continue;
         }
         let listed = engine.containers_of(name, &["--all"]);
-        let listed = listed.inspect_err(|error| complain!("{error:#}"));
+        let listed = listed.inspect_err(|error| say_aside!("{error:#}"));
         for id in listed.unwrap_or_default().split_whitespace() {
             if let Err(error) = engine.start_if_deferred(id, is_boot) {
-                complain!("cannot start the container {id} after the outage: {error:#}");
+                say_aside!("cannot start the container {id} after the outage: {error:#}");
             }
         }
     }
