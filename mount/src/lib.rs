@@ -38,7 +38,7 @@
 //! - `release-unlinked`: releases unlinked files that are no longer in use.
 //! - `write-back`: commits dirty data and deferred changes as they age.
 
-pub mod contact;
+pub mod connection_settings;
 pub mod daemon;
 mod detached_mount;
 pub mod errno;

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use quorumfs_mount::contact::Contact;
+use quorumfs_mount::connection_settings::Contact;
 use quorumfs_mount::daemon::{self, Readiness, Side};
 use quorumfs_mount::guard::{Guard, Role};
 use quorumfs_mount::mountpoint::{MountPoint, MountPointError};

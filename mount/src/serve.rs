@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 pub use self::recover::recover;
-use crate::contact::Contact;
+use crate::connection_settings::Contact;
 use crate::daemon::Readiness;
 use crate::guard::Guard;
 use crate::mountpoint::{MountPoint, Mounted, Unmounting, Urgency};

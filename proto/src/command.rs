@@ -30,7 +30,7 @@ mod space;
 mod text;
 
 pub use arguments::{
-    AttributeChanges, FileRange, Held, IfExists, NewInode, NewKind, Predecessor, Privileges, RenameMode,
+    AttributeChanges, FileRange, OpenBySender, IfExists, NewInode, NewKind, Predecessor, Privileges, RenameMode,
     SetTime, XattrMode,
 };
 pub use conditions::{Condition, SeenInode, SeenState};
@@ -204,7 +204,7 @@ pub enum Operation {
         /// Name of the entry.
         name: Name,
         /// Whether the sending session has the inode open, so that it must be kept.
-        held: Held,
+        held: OpenBySender,
     },
     /// Removes an empty directory (rmdir(2)). Returns `Removed`.
     RemoveDirectory {
@@ -226,7 +226,7 @@ pub enum Operation {
         /// The behavior if the new name exists.
         mode: RenameMode,
         /// Whether the sending session has the replaced inode open.
-        held: Held,
+        held: OpenBySender,
     },
     /// Changes attributes and size. Returns `Entry`.
     SetAttributes {

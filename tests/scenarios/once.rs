@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorumfs_proto::call::{ClientResponse, Mutation};
-use quorumfs_proto::command::{Command, Held, IfExists, NewKind, Operation, Privileges, RenameMode, Target};
+use quorumfs_proto::command::{Command, OpenBySender, IfExists, NewKind, Operation, Privileges, RenameMode, Target};
 use quorumfs_proto::{
     ChunkBody, ChunkId, Extent, FsError, InodeNumber, Name, NewChunk, OperationResult, Query, Reply, Sha256,
 };
@@ -22,7 +22,7 @@ fn unlink(text: &str) -> Operation {
     Operation::Unlink {
         parent: ROOT,
         name: name(text),
-        held: Held::NotOpen,
+        held: OpenBySender::No,
     }
 }
 
@@ -98,7 +98,7 @@ fn p4_retry_gets_first_outcome() {
         to_parent: ROOT,
         to_name: name("renamed"),
         mode: RenameMode::Replace,
-        held: Held::NotOpen,
+        held: OpenBySender::No,
     };
     send("rename", &|lane| client.operation(lane, 1, rename.clone()));
     send("unlink", &|lane| client.operation(lane, 1, unlink("file")));

@@ -71,7 +71,7 @@ pub struct SharedInode<Put> {
     pub(crate) size_lock: Arc<tokio::sync::Mutex<()>>,
     /// Cloned while the kernel is being told that the file has grown.
     pub(crate) extensions: Arc<()>,
-    /// Held while the extents of a block range are queried, so that a reader and its readahead do not send
+    /// Held while the extents of a chunk span are queried, so that a reader and its readahead do not send
     /// the same query.
     pub(crate) extents_lock: tokio::sync::Mutex<()>,
     /// Notified when a later append completes or closes the held one.

@@ -34,7 +34,7 @@ use tokio::sync::Notify;
 use self::round::{PAGE_BYTES, Round, Selection, head_of};
 pub(crate) use self::walk::Kind;
 use self::walk::{Places, RECORDS_MAX, Walk};
-use crate::caches::block_range::parts_of;
+use crate::caches::chunk_span::parts_of;
 use crate::caches::chunk_cache::SMALL_FILE_BYTES_MAX;
 use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::handles::OpenFile;

@@ -5,12 +5,12 @@
 //!
 //! # Fetching
 //!
-//! Committed data is fetched into the cache, one block range at a time, for a read or ahead of it.
+//! Committed data is fetched into the cache, one chunk span at a time, for a read or ahead of it.
 //!
-//! A sequential reader fetches whole chunks, unless the block range is scattered
-//! ([`crate::caches::block_range`]) and its chunks would not stay in the cache until the rest of them is
+//! A sequential reader fetches whole chunks, unless the chunk span is scattered
+//! ([`crate::caches::chunk_span`]) and its chunks would not stay in the cache until the rest of them is
 //! read. A random reader fetches blocks, clipped to their extent. If a mount token permits only parts of a
-//! chunk, a sequential reader treats the block range as scattered.
+//! chunk, a sequential reader treats the chunk span as scattered.
 //!
 //! Invariant: these choices affect only the speed. A read gets the bytes of exactly the extents in its view.
 
@@ -32,7 +32,7 @@ use quorumfs_proto::query::ExtentsPage;
 use quorumfs_proto::{Extent, FsError, Query};
 use tokio::sync::Semaphore;
 
-use crate::caches::block_range::{BLOCK_RANGE_BYTES, Gathered, block_ranges, is_scattered};
+use crate::caches::chunk_span::{CHUNK_SPAN_BYTES, Gathered, chunk_spans, is_scattered};
 use crate::caches::extent_cache::QUERY_EXTENTS_MAX;
 use crate::caches::page_tail::{Order, Reader};
 use crate::commit::Committer;
@@ -46,7 +46,7 @@ use crate::state::buffer::{self, DirtyPart, Scope};
 use crate::write_back::WriteBack;
 use crate::{Cluster, OpenInode, Put};
 
-/// Concurrent fetches for one block range.
+/// Concurrent fetches for one chunk span.
 const CONCURRENT_FETCHES_MAX: usize = 16;
 
 /// Maximum number of attempts of a read that finds a chunk of the same extents missing. The pause below is
@@ -429,8 +429,8 @@ impl<C: Cluster> Reads<C> {
     ) -> Result<Bytes, FsError> {
         let RangeView { range, dirty, .. } = view;
         let reads = Vec::from_iter(
-            block_ranges(range)
-                .map(|block_range| self.read_block_range(open_inode, view, block_range, method)),
+            chunk_spans(range)
+                .map(|chunk_span| self.read_chunk_span(open_inode, view, chunk_span, method)),
         );
         let mut fetched = Vec::from_iter(try_join_all(reads).await?.into_iter().flatten());
         let length = (range.end - range.start) as usize;
@@ -446,39 +446,39 @@ impl<C: Cluster> Reads<C> {
         Ok(bytes.freeze())
     }
 
-    /// Returns the committed data of `view` that is in `block_range`, as pieces with their offsets in the
+    /// Returns the committed data of `view` that is in `chunk_span`, as pieces with their offsets in the
     /// file.
-    async fn read_block_range(
+    async fn read_chunk_span(
         &self,
         open_inode: &OpenInode<C>,
         view: &RangeView,
-        block_range: Range<u64>,
+        chunk_span: Range<u64>,
         method: Method,
     ) -> Result<Vec<(u64, Bytes)>, FsError> {
-        let range = view.range.start.max(block_range.start)..view.range.end.min(block_range.end);
+        let range = view.range.start.max(chunk_span.start)..view.range.end.min(chunk_span.end);
         let wanted = clipped(&view.extents, &range);
         let Some(start) = wanted.first().map(|first| first.file_offset) else {
             return Ok(Vec::new());
         };
-        if let Some(bytes) = self.mount.chunks.cached_block_range(open_inode.inode, &wanted) {
+        if let Some(bytes) = self.mount.chunks.cached_chunk_span(open_inode.inode, &wanted) {
             return Ok(vec![(start, bytes)]);
         }
         let mut pattern = Pattern::ISOLATED;
         let mut scattered = None;
         if let Method::For(observed) = method {
             pattern = observed;
-            let fits_query = wanted.len() as u64 * BLOCK_RANGE_BYTES
+            let fits_query = wanted.len() as u64 * CHUNK_SPAN_BYTES
                 <= u64::from(QUERY_EXTENTS_MAX) * (range.end - range.start);
             if matches!(pattern, Pattern::Random(_)) {
                 scattered = (wanted.len() > CONCURRENT_FETCHES_MAX).then(|| wanted.clone());
             } else if !self.chunks_fit(open_inode) || self.is_restricted(&view.extents) {
                 scattered = if pattern == Pattern::Sequential
                     && fits_query
-                    && let Some(all) = Box::pin(self.block_range_extents(open_inode, &block_range)).await?
+                    && let Some(all) = Box::pin(self.chunk_span_extents(open_inode, &chunk_span)).await?
                 {
                     // The query may have shown that the chunks fit.
                     self.is_gathered(open_inode, &all)
-                        .then(|| clipped(&all, &block_range))
+                        .then(|| clipped(&all, &chunk_span))
                 } else {
                     (wanted.len() > CONCURRENT_FETCHES_MAX && self.is_gathered(open_inode, &view.extents))
                         .then(|| wanted.clone())
@@ -522,13 +522,13 @@ impl<C: Cluster> Reads<C> {
         Ok(pieces)
     }
 
-    /// Returns the extents of `block_range`, unless that takes more than one query.
-    async fn block_range_extents(
+    /// Returns the extents of `chunk_span`, unless that takes more than one query.
+    async fn chunk_span_extents(
         &self,
         open_inode: &OpenInode<C>,
-        block_range: &Range<u64>,
+        chunk_span: &Range<u64>,
     ) -> Result<Option<Vec<(Extent, u32)>>, FsError> {
-        let cached = || extents_of(&open_inode.state.lock(), block_range);
+        let cached = || extents_of(&open_inode.state.lock(), chunk_span);
         if let Ok(extents) = cached() {
             return Ok(Some(extents));
         }
@@ -602,32 +602,32 @@ impl<C: Cluster> Reads<C> {
             let reads = &reads;
             let open_inode = &open_inode;
             let range = &range;
-            let with_extents = |block_range| async move {
+            let with_extents = |chunk_span| async move {
                 // With very many extents, readahead does not pay.
-                let extents = reads.block_range_extents(open_inode, &block_range).await.ok()??;
-                Some((block_range, extents))
+                let extents = reads.chunk_span_extents(open_inode, &chunk_span).await.ok()??;
+                Some((chunk_span, extents))
             };
-            stream::iter(Vec::from_iter(block_ranges(range)))
+            stream::iter(Vec::from_iter(chunk_spans(range)))
                 .then(with_extents)
                 .scan((), |(), found| std::future::ready(found))
-                .for_each_concurrent(None, |(block_range, extents)| {
-                    reads.fetch_block_range_ahead(open_inode, block_range, extents, range)
+                .for_each_concurrent(None, |(chunk_span, extents)| {
+                    reads.fetch_chunk_span_ahead(open_inode, chunk_span, extents, range)
                 })
                 .await;
         });
     }
 
-    /// Fetches those `extents` of `block_range` that lie in `range`, or all of them if they are gathered.
-    async fn fetch_block_range_ahead(
+    /// Fetches those `extents` of `chunk_span` that lie in `range`, or all of them if they are gathered.
+    async fn fetch_chunk_span_ahead(
         &self,
         open_inode: &OpenInode<C>,
-        block_range: Range<u64>,
+        chunk_span: Range<u64>,
         mut extents: Vec<(Extent, u32)>,
         range: &Range<u64>,
     ) {
         if self.is_gathered(open_inode, &extents) {
             return self
-                .ahead(self.gather(open_inode, clipped(&extents, &block_range)))
+                .ahead(self.gather(open_inode, clipped(&extents, &chunk_span)))
                 .await;
         }
         let mut chunks = HashSet::new();
@@ -689,7 +689,7 @@ struct Retries {
 
 impl Retries {
     /// Returns the method for the next attempt. A lost chunk must not fail the reads of its neighbours in the
-    /// block range.
+    /// chunk span.
     fn method(&self, pattern: Pattern) -> Method {
         if self.unchanged > 1 {
             Method::Blocks
@@ -698,7 +698,7 @@ impl Retries {
         }
     }
 
-    /// Records a failed attempt, and forgets the extents of its block ranges so that they are queried again.
+    /// Records a failed attempt, and forgets the extents of its chunk spans so that they are queried again.
     /// Fails if the chunk is lost.
     async fn prepare<Put>(&mut self, open_inode: &SharedInode<Put>, view: &RangeView) -> Result<(), FsError> {
         let extents = clipped(&view.extents, &view.range);
@@ -708,8 +708,8 @@ impl Retries {
             1
         };
         (self.last, self.total) = (extents, self.total + 1);
-        for block_range in block_ranges(&view.range) {
-            open_inode.state.lock().extents.forget(block_range);
+        for chunk_span in chunk_spans(&view.range) {
+            open_inode.state.lock().extents.forget(chunk_span);
         }
         if self.unchanged == READ_ATTEMPTS_MAX || self.total == MOVES_MAX {
             tracing::error!(inode = %open_inode.inode, offset = view.range.start, "no node has a chunk that the file references; check for unreachable nodes with `quorumfs status`");

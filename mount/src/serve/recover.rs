@@ -7,7 +7,7 @@ use quorumfs_client::{Client, ClientOptions};
 use quorumfs_text::{printable, quoted};
 
 use super::connect::description;
-use crate::contact::Contact;
+use crate::connection_settings::Contact;
 use crate::options::MountRequest;
 
 /// Recovers `queue` with the credentials of `request`, and returns a report for the user.

@@ -22,7 +22,7 @@ use super::Service;
 use super::connect::{
     Connected, ThisMachine, claim_root, connect, description, open_disk_cache, unless_silent,
 };
-use crate::contact::{Contact, outside_mounts};
+use crate::connection_settings::{Contact, outside_mounts};
 use crate::daemon::Readiness;
 use crate::fuse::KernelSession;
 use crate::guard::Guard;

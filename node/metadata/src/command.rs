@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::tokens::{ClusterKey, MountToken, Token, TokenId};
 use crate::backups::JobChange;
 use crate::identities::{Credentials, Identities, Provenance};
-use crate::machines::Held;
+use crate::machines::CredentialId;
 use crate::snapshots::retention::{ClockReading, ScheduleState};
 
 /// The payload of one log entry.
@@ -407,7 +407,7 @@ pub enum LogBody {
     #[display("note the machine {}", machine.id)]
     NoteMachine {
         /// The credential.
-        held: Held,
+        held: CredentialId,
         /// Its user.
         machine: Machine,
     },

@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use parking_lot::Mutex;
 use quorumfs_metadata::TokenId;
-use quorumfs_metadata::machines::{Held, USES_MAX};
+use quorumfs_metadata::machines::{CredentialId, USES_MAX};
 use quorumfs_node_cluster::administration::{AdminError, AdminRequest, ask_leader};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_proto::{Machine, Timestamp};
@@ -31,7 +31,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub struct Sightings {
     /// In the order of their arrival, because the first user of a credential gets its name.
-    pending: Mutex<BTreeMap<Held, Vec<Machine>>>,
+    pending: Mutex<BTreeMap<CredentialId, Vec<Machine>>>,
     /// The tokens whose last use is outdated, or with the second ID their links.
     used: Mutex<BTreeSet<(TokenId, Option<TokenId>)>>,
     has_grown: Notify,
@@ -41,7 +41,7 @@ type Parts = (Arc<Sightings>, Arc<Context>);
 
 impl Sightings {
     /// Notes that `machine` has presented `held`, which the caller has verified.
-    pub fn note(&self, held: Held, machine: Machine) {
+    pub fn note(&self, held: CredentialId, machine: Machine) {
         let mut pending = self.pending.lock();
         let machines = pending.entry(held).or_default();
         if machines.len() < USES_MAX && !machines.contains(&machine) {
@@ -74,8 +74,8 @@ impl Sightings {
 }
 
 /// Returns the key of a certificate in DER format.
-pub fn key_of(certificate: &[u8]) -> Option<Held> {
-    Some(Held::key(&fingerprint(
+pub fn key_of(certificate: &[u8]) -> Option<CredentialId> {
+    Some(CredentialId::key(&fingerprint(
         &Subject::of_der(certificate).ok()?.public_key,
     )))
 }
@@ -87,8 +87,8 @@ async fn record_pending((sightings, context): Parts) -> StepResult {
     if let Some(this) = this_machine::identified() {
         let key = context.transport.certificates().and_then(|tls| tls.own());
         let own = [
-            Some(Held::Node(context.consensus.id())),
-            key.map(|own| Held::key(&own.key)),
+            Some(CredentialId::Node(context.consensus.id())),
+            key.map(|own| CredentialId::key(&own.key)),
         ];
         for held in own.into_iter().flatten() {
             record_unless_within(&context, held, &this.machine, Duration::MAX).await?;
@@ -124,13 +124,13 @@ fn is_older(context: &Context, time: Timestamp, age: Duration) -> bool {
 }
 
 /// Records that `machine` has presented `held`, unless that is recorded and recent, or cannot be recorded.
-pub async fn record(context: &Context, held: Held, machine: &Machine) -> anyhow::Result<()> {
+pub async fn record(context: &Context, held: CredentialId, machine: &Machine) -> anyhow::Result<()> {
     record_unless_within(context, held, machine, REFRESH).await
 }
 
 async fn record_unless_within(
     context: &Context,
-    held: Held,
+    held: CredentialId,
     machine: &Machine,
     age_max: Duration,
 ) -> anyhow::Result<()> {

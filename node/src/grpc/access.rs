@@ -23,7 +23,7 @@ use super::connections::{
     Connection, certificate_of_client, connection_of, is_revoked, machine_of, role_of_client,
 };
 use futures::{Stream, StreamExt as _, stream};
-use quorumfs_metadata::machines::Held;
+use quorumfs_metadata::machines::CredentialId;
 use quorumfs_metadata::{MountToken, TokenId, View};
 use quorumfs_node_shared::node::{Components, NodeHandle};
 use quorumfs_node_shared::sightings::key_of;
@@ -89,7 +89,7 @@ pub(super) fn admit<T>(
                 )
             })?;
             if certificate.is_none() {
-                note(Held::Nothing);
+                note(CredentialId::Nothing);
             }
             return Ok(Arc::new(Caller {
                 node,
@@ -104,7 +104,7 @@ pub(super) fn admit<T>(
             .parts()
             .ok_or_else(|| Status::unavailable("this node is not ready to check mount tokens"))?;
         let confinement = Confinement::of(parts, &text).await?;
-        note(Held::Token(confinement.id));
+        note(CredentialId::Token(confinement.id));
         if let Some(connection) = connection {
             connection.note_token();
         }

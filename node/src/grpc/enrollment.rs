@@ -12,7 +12,7 @@ use super::connections::{connection_of, machine_of};
 use parking_lot::Mutex;
 use quorumfs_metadata::TokenId;
 use quorumfs_metadata::identities::{Credentials, Identities};
-use quorumfs_metadata::machines::Held;
+use quorumfs_metadata::machines::CredentialId;
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::connections::ClientAddress;
 use quorumfs_node_gateway::files::error::ErrorCode;
@@ -121,8 +121,8 @@ impl Enrollment for EnrollmentService {
         let reply = reply.into_inner();
         if let Some(machine) = machine_of(&request) {
             let held = match &request.get_ref().key {
-                Some(Key::PublicKey(key)) => Held::key(&fingerprint(key)),
-                _ => Held::Token(TokenId(reply.token_id)),
+                Some(Key::PublicKey(key)) => CredentialId::key(&fingerprint(key)),
+                _ => CredentialId::Token(TokenId(reply.token_id)),
             };
             // The machine may not use its credential before it is stolen.
             if sightings::record(context, held, &machine).await.is_err() {

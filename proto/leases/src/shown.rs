@@ -45,7 +45,7 @@ impl ShownInodes {
 
 #[cfg(test)]
 mod tests {
-    use quorumfs_proto::command::{Held, RenameMode};
+    use quorumfs_proto::command::{OpenBySender, RenameMode};
     use quorumfs_proto::query::{DirectoryPage, EntryDetail};
     use quorumfs_proto::{Name, Operation};
 
@@ -82,7 +82,7 @@ mod tests {
             to_parent: Target::Inode(OTHER),
             to_name: name("b"),
             mode: RenameMode::NoReplace,
-            held: Held::Open,
+            held: OpenBySender::Yes,
         });
         let shown = ShownInodes::by_refusal(&rename);
         assert_eq!(shown, ShownInodes::These(vec![DIRECTORY, OTHER]));

@@ -45,11 +45,11 @@ pub enum IfExists {
 
 /// Whether the sending session holds open an inode that loses its last name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Held {
+pub enum OpenBySender {
     /// The session holds it open, and will release it.
-    Open,
+    Yes,
     /// The session does not hold it open, and refuses cached opens of it from now on.
-    NotOpen,
+    No,
 }
 
 /// The flags of renameat2(2).

@@ -14,7 +14,7 @@ pub mod names;
 mod rename;
 pub mod xattrs;
 
-use crate::command::{Held, NewInode, Target};
+use crate::command::{OpenBySender, NewInode, Target};
 use crate::{
     Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Timestamp, XattrName,
 };
@@ -76,7 +76,7 @@ pub enum Accounting<'a> {
     /// This inode gets its first name.
     FirstName(InodeNumber),
     /// This inode has lost its last name.
-    LastName(InodeNumber, Held),
+    LastName(InodeNumber, OpenBySender),
     /// An inode gets a name in a directory, and counts towards the quota there.
     CountsIn {
         /// The inode.

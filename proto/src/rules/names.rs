@@ -7,7 +7,7 @@
 //! - A directory's `size` is the number of its entries.
 //! - The `parent` pointers of directories lead to the root.
 
-use crate::command::{Held, IfExists, NewInode, NewKind, Target};
+use crate::command::{OpenBySender, IfExists, NewInode, NewKind, Target};
 use crate::limits::LINKS_MAX;
 use crate::{Attributes, FileKind, FsError, InodeNumber, Name, OperationResult};
 
@@ -91,7 +91,7 @@ pub(crate) fn link<R: Rows>(
         remove_entry(rows, (parent, name), entry)?;
         // The operation does not say whether the sender has the replaced file open, so the sender is queried
         // too.
-        drop_link(rows, entry, Held::Open)?;
+        drop_link(rows, entry, OpenBySender::Yes)?;
     }
     let attributes = rows.change(inode)?;
     match kind {
@@ -105,7 +105,7 @@ pub(crate) fn link<R: Rows>(
 pub(crate) fn unlink<R: Rows>(
     rows: &mut R,
     (parent, name): (Target, &Name),
-    held: Held,
+    held: OpenBySender,
 ) -> Result<OperationResult, R::Error> {
     let parent = directory(rows, parent)?;
     let entry = rows.entry(parent, name)?.ok_or(FsError::NotFound)?;
@@ -131,7 +131,7 @@ pub(crate) fn remove_directory<R: Rows>(
     remove_entry(rows, (parent, name), entry)?;
     // The directory may be the working directory of a process, so all sessions are queried, as for files.
     let inode = entry.inode;
-    let last = drop_link(rows, entry, Held::Open)?;
+    let last = drop_link(rows, entry, OpenBySender::Yes)?;
     Ok(OperationResult::Removed { inode, last })
 }
 
@@ -183,7 +183,7 @@ pub fn remove_entry<R: Rows>(
 }
 
 /// Removes one link of the inode of `entry`. Returns whether it was the last; a directory has only one.
-pub fn drop_link<R: Rows>(rows: &mut R, entry: Entry, held: Held) -> Result<bool, R::Error> {
+pub fn drop_link<R: Rows>(rows: &mut R, entry: Entry, held: OpenBySender) -> Result<bool, R::Error> {
     let attributes = rows.change(entry.inode)?;
     attributes.links = match entry.kind {
         FileKind::Directory => 0,

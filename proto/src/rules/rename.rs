@@ -1,6 +1,6 @@
 //! The rules of renameat2(2), including exchange and whiteout.
 
-use crate::command::{Held, NewInode, NewKind, RenameMode, Target};
+use crate::command::{OpenBySender, NewInode, NewKind, RenameMode, Target};
 use crate::{FileKind, FsError, InodeNumber, Name, OperationResult};
 
 use crate::rules::names::{add_entry, add_named, directory, drop_link, remove_entry, require_empty};
@@ -19,7 +19,7 @@ pub(crate) fn rename<R: Rows>(
     (from_parent, from_name): (Target, &Name),
     (to_parent, to_name): (Target, &Name),
     mode: RenameMode,
-    held: Held,
+    held: OpenBySender,
 ) -> Result<OperationResult, R::Error> {
     let from = (directory(rows, from_parent)?, from_name);
     let to = (directory(rows, to_parent)?, to_name);
@@ -53,7 +53,7 @@ pub(crate) fn rename<R: Rows>(
             let held = match (moved.kind, other.kind) {
                 (FileKind::Directory, FileKind::Directory) => {
                     require_empty(rows, other.inode)?;
-                    Held::Open
+                    OpenBySender::Yes
                 }
                 (FileKind::Directory, _) => return Err(FsError::NotDirectory.into()),
                 (_, FileKind::Directory) => return Err(FsError::IsDirectory.into()),

@@ -9,7 +9,7 @@ mod neighbors;
 use std::io::Read as _;
 use std::path::PathBuf;
 
-use quorumfs_proto::command::{Held, Privileges, RenameMode, Target};
+use quorumfs_proto::command::{OpenBySender, Privileges, RenameMode, Target};
 use quorumfs_proto::conflict::Seen;
 use quorumfs_proto::lease::{RecallScope, Tenure};
 use quorumfs_proto::lock::LockMode;
@@ -595,7 +595,7 @@ impl Clients {
         let unlink = Operation::Unlink {
             parent: Target::Inode(b.root),
             name: name("file"),
-            held: Held::NotOpen,
+            held: OpenBySender::No,
         };
         outside.push(Command::of(vec![removal, unlink]));
         let ignored = calls::ignored(b);
@@ -639,7 +639,7 @@ impl Clients {
         let unlink = |tree: Tree, entry| Operation::Unlink {
             parent: Target::Inode(tree.root),
             name: name(entry),
-            held: Held::NotOpen,
+            held: OpenBySender::No,
         };
         let named = lookup(client, a.root, "named").inode;
         self.trusted
@@ -666,7 +666,7 @@ impl Clients {
             to_parent: Target::Inode(b.root),
             to_name: name("left"),
             mode: RenameMode::Replace,
-            held: Held::NotOpen,
+            held: OpenBySender::No,
         };
         let trusted = &mut self.trusted;
         std::thread::scope(|scope| {

@@ -88,7 +88,7 @@ fn scattered_file_needs_few_requests() {
 #[test]
 fn paused_readers_continue_after_compaction_has_deleted_their_chunks() {
     /// Much more than readahead and socket buffers hold.
-    const BLOCK_RANGES: usize = 64;
+    const CHUNK_SPANS: usize = 64;
     let sandbox = Sandbox::light("scattered-paused");
     let cluster = Cluster::builder(&sandbox)
         .nodes(1)
@@ -99,7 +99,7 @@ fn paused_readers_continue_after_compaction_has_deleted_their_chunks() {
     let rest = cluster.http(1);
     let run = |script: &str| shell(&cluster.script_in(writer.directory(), script));
     run("quorumfs snapshot schedule --off; mkdir vm");
-    let mut content = Random::announced().bytes(BLOCK_RANGES * MIB);
+    let mut content = Random::announced().bytes(CHUNK_SPANS * MIB);
     fs::write(writer.path("vm/image"), &content).expect("write");
     // Each of two snapshots is the last to contain a quarter of every chunk.
     run(&format!(
@@ -108,7 +108,7 @@ fn paused_readers_continue_after_compaction_has_deleted_their_chunks() {
             for range in $(seq 0 {}); do fallocate -p -o $((range * 1024 + quarter * 256))K -l 256K vm/image; done
         done
         quorumfs snapshot create kept",
-        BLOCK_RANGES - 1
+        CHUNK_SPANS - 1
     ));
     content.chunks_mut(MIB).for_each(|range| range[..MIB / 2].fill(0));
 
@@ -132,7 +132,7 @@ fn paused_readers_continue_after_compaction_has_deleted_their_chunks() {
                 .expect("read");
         }
         run(&format!("quorumfs snapshot delete holds-{quarter}"));
-        let left = ((3 - quarter) * BLOCK_RANGES * MIB / 4 + MIB) as u64;
+        let left = ((3 - quarter) * CHUNK_SPANS * MIB / 4 + MIB) as u64;
         wait_for("the old chunks are deleted", HANG, || {
             cluster
                 .recovery_status(1)

@@ -3,7 +3,7 @@
 //! For a sequential reader a chunk is fetched and cached as one entry (from its start to the last byte that
 //! the file uses); for a random reader as one entry per fetch. Each entry is an allocation of its own, so its
 //! weight is the memory it takes. Concurrent readers of the same bytes share one fetch. Scattered data is
-//! cached by its position in the file instead, one entry per block range.
+//! cached by its position in the file instead, one entry per chunk span.
 //!
 //! Chunks are immutable, so entries are never stale. This module must not know files or the network: its
 //! caller passes the fetch.
@@ -22,7 +22,7 @@ use quorumfs_client::ChunkPart;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{ChunkId, Extent, FsError, InodeNumber};
 
-use super::block_range::{BLOCK_RANGE_BYTES, Gathered, parts_of};
+use super::chunk_span::{CHUNK_SPAN_BYTES, Gathered, parts_of};
 use crate::readahead::{FETCH_BYTES, HEAD_BYTES, Pattern};
 
 /// The entry size for which the cache's tables are dimensioned. They grow if the entries are smaller.
@@ -60,14 +60,14 @@ enum Span {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Key {
     Chunk(ChunkId, Span),
-    /// The block range with this number in a file.
-    BlockRange(InodeNumber, u64),
+    /// The chunk span with this number in a file.
+    ChunkSpan(InodeNumber, u64),
 }
 
 #[derive(Clone, Debug)]
 enum Entry {
     Chunk(Bytes),
-    BlockRange(Arc<Gathered>),
+    ChunkSpan(Arc<Gathered>),
 }
 
 impl Entry {
@@ -81,7 +81,7 @@ impl Entry {
 
     fn extents(&self, wanted: &[Extent]) -> Option<Bytes> {
         match self {
-            Entry::BlockRange(gathered) => gathered.slice(wanted),
+            Entry::ChunkSpan(gathered) => gathered.slice(wanted),
             Entry::Chunk(_) => None,
         }
     }
@@ -94,7 +94,7 @@ impl Weighter<Key, Entry> for ByteWeighter {
     fn weight(&self, _: &Key, entry: &Entry) -> u64 {
         let bytes = match entry {
             Entry::Chunk(bytes) => bytes.len(),
-            Entry::BlockRange(gathered) => gathered.memory_bytes(),
+            Entry::ChunkSpan(gathered) => gathered.memory_bytes(),
         };
         bytes as u64 + ENTRY_OVERHEAD_BYTES
     }
@@ -169,11 +169,11 @@ impl ChunkCache {
         extents.iter().all(is_in_chunk)
             || self
                 .entries
-                .peek(&Key::BlockRange(inode, 0))
+                .peek(&Key::ChunkSpan(inode, 0))
                 .is_some_and(|gathered| gathered.extents(extents).is_some())
     }
 
-    /// Stores the data of `extents`, which lie in the first block range of the file `inode`, from their
+    /// Stores the data of `extents`, which lie in the first chunk span of the file `inode`, from their
     /// `parts`.
     pub(crate) fn keep_head(&self, inode: InodeNumber, extents: Vec<Extent>, parts: Vec<(ChunkPart, Bytes)>) {
         self.fetches.fetch_add(1, Ordering::Relaxed);
@@ -181,8 +181,8 @@ impl ChunkCache {
         match &parts[..] {
             [(ChunkPart { chunk, offset: 0, .. }, bytes)] => self.keep(*chunk, bytes),
             _ => self.entries.insert(
-                Key::BlockRange(inode, 0),
-                Entry::BlockRange(Arc::new(Gathered::new(extents, |_| None, parts))),
+                Key::ChunkSpan(inode, 0),
+                Entry::ChunkSpan(Arc::new(Gathered::new(extents, |_| None, parts))),
             ),
         }
     }
@@ -303,16 +303,16 @@ impl ChunkCache {
         Ok(bytes.slice(in_entry))
     }
 
-    /// Returns the bytes from the first to the last of `wanted`, which lie in one block range, if they have
+    /// Returns the bytes from the first to the last of `wanted`, which lie in one chunk span, if they have
     /// been gathered.
-    pub(crate) fn cached_block_range(&self, inode: InodeNumber, wanted: &[Extent]) -> Option<Bytes> {
-        let key = Key::BlockRange(inode, wanted.first()?.file_offset / BLOCK_RANGE_BYTES);
+    pub(crate) fn cached_chunk_span(&self, inode: InodeNumber, wanted: &[Extent]) -> Option<Bytes> {
+        let key = Key::ChunkSpan(inode, wanted.first()?.file_offset / CHUNK_SPAN_BYTES);
         let bytes = self.entries.get(&key)?.extents(wanted)?;
         self.lookups.fetch_add(1, Ordering::Relaxed);
         Some(bytes)
     }
 
-    /// Returns the data of `extents`, which lie in one block range, from the cache or from `fetch`.
+    /// Returns the data of `extents`, which lie in one chunk span, from the cache or from `fetch`.
     pub(crate) async fn gather<Fetching>(
         &self,
         inode: InodeNumber,
@@ -323,18 +323,18 @@ impl ChunkCache {
     where
         Fetching: Future<Output = Result<Vec<Bytes>, FsError>>,
     {
-        let key = Key::BlockRange(
+        let key = Key::ChunkSpan(
             inode,
             extents
                 .first()
-                .map_or(0, |first| first.file_offset / BLOCK_RANGE_BYTES),
+                .map_or(0, |first| first.file_offset / CHUNK_SPAN_BYTES),
         );
         self.lookups.fetch_add(1, Ordering::Relaxed);
         let mut outdated = None;
         let vacancy = loop {
             match self.entries.get_value_or_guard_async(&key).await {
-                Ok(Entry::BlockRange(gathered)) if gathered.slice(&extents).is_some() => return Ok(gathered),
-                // The block range has been written to or compacted since.
+                Ok(Entry::ChunkSpan(gathered)) if gathered.slice(&extents).is_some() => return Ok(gathered),
+                // The chunk span has been written to or compacted since.
                 Ok(entry) => {
                     outdated = Some(entry);
                     self.entries
@@ -358,7 +358,7 @@ impl ChunkCache {
         parts.extend(missing.into_iter().zip(fetched));
         let gathered = Arc::new(Gathered::new(extents, kept, parts));
         // This fails only if the key has been removed meanwhile.
-        let _ = vacancy.insert(Entry::BlockRange(Arc::clone(&gathered)));
+        let _ = vacancy.insert(Entry::ChunkSpan(Arc::clone(&gathered)));
         Ok(gathered)
     }
 
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_new_extents_of_a_block_range_are_fetched() {
+    async fn only_the_new_extents_of_a_chunk_span_are_fetched() {
         let cache = ChunkCache::new(64 << 20);
         let mut extents = Vec::new();
         for number in 0..3_u32 {

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::{ChunkId, Extent};
 
-use super::block_range::dense_chunk_bytes;
+use super::chunk_span::dense_chunk_bytes;
 
 /// Minimum number of extents per query, which cost little more than one.
 const QUERY_EXTENTS_MIN: u32 = 64;

@@ -1,6 +1,6 @@
 //! The in-memory caches of a mount. Their entries may be evicted at any time. These modules do no I/O.
 
-pub(crate) mod block_range;
+pub(crate) mod chunk_span;
 pub(crate) mod chunk_cache;
 pub mod extent_cache;
 pub(crate) mod extras;

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use quorumfs_proto::command::{Held, IfExists, NewInode, RenameMode, Target};
+use quorumfs_proto::command::{OpenBySender, IfExists, NewInode, RenameMode, Target};
 use quorumfs_proto::path_lock::LockedPath;
 use quorumfs_proto::{
     Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Query,
@@ -207,7 +207,7 @@ impl<C: Cluster> Filesystem<C> {
         self.remove(Operation::Unlink {
             parent: Target::Inode(parent),
             name: Name::new(name.to_vec())?,
-            held: Held::Open,
+            held: OpenBySender::Yes,
         })
         .await
     }
@@ -258,7 +258,7 @@ impl<C: Cluster> Filesystem<C> {
             to_parent: Target::Inode(to_parent),
             to_name: to_name.clone(),
             mode: allowed_mode,
-            held: Held::Open,
+            held: OpenBySender::Yes,
         };
         let outcome = self
             .metadata

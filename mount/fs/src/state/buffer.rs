@@ -4,7 +4,7 @@
 //! chunks as possible; a full chunk of a sequential writer is sealed immediately.
 //!
 //! The buffer has two stages. *Active* segments are mutable; they are disjoint, and none crosses a multiple
-//! of [`BLOCK_RANGE_BYTES`] (the border of a *block range*), so that a fully written block range becomes one
+//! of [`CHUNK_SPAN_BYTES`] (the border of a *chunk span*), so that a fully written chunk span becomes one
 //! chunk. A [`Pack`] is *sealed*: the immutable data of one future chunk, with the file ranges of its bytes.
 //!
 //! Invariants: packs are committed in the order in which they were sealed; a later pack overrides an earlier
@@ -25,7 +25,7 @@ use quorumfs_proto::limits::{
 use quorumfs_proto::{ChunkId, Extent, InodeNumber};
 use serde::{Deserialize, Serialize};
 
-use crate::caches::block_range::BLOCK_RANGE_BYTES;
+use crate::caches::chunk_span::CHUNK_SPAN_BYTES;
 
 /// Maximum number of ranges in one pack: four such packs fill a command.
 pub const PACK_RANGES_MAX: usize = COMMAND_EXTENTS_MAX / 4;
@@ -69,7 +69,7 @@ impl PackRange {
 pub struct Pack {
     /// Increases by 1 with each pack of the buffer.
     pub sequence: u64,
-    /// From 1 to [`BLOCK_RANGE_BYTES`] bytes; empty for a truncation.
+    /// From 1 to [`CHUNK_SPAN_BYTES`] bytes; empty for a truncation.
     pub payload: Bytes,
     /// Disjoint and sorted by file offset; together they cover the payload without gaps.
     pub ranges: Vec<PackRange>,
@@ -135,7 +135,7 @@ impl Pack {
 pub fn packs_of(offset: u64, data: Bytes) -> Vec<Arc<Pack>> {
     let mut buffer = WriteBuffer::default();
     let mut at = offset;
-    for piece in data.chunks(BLOCK_RANGE_BYTES as usize) {
+    for piece in data.chunks(CHUNK_SPAN_BYTES as usize) {
         buffer.seal(data.slice_ref(piece), vec![whole_range(at, piece.len() as u64)]);
         at += piece.len() as u64;
     }
@@ -185,8 +185,8 @@ pub enum Scope {
 pub struct WriteBuffer {
     active: BTreeMap<u64, BytesMut>,
     active_bytes: u64,
-    /// Active bytes of each block range that has any.
-    block_ranges: BTreeMap<u64, u64>,
+    /// Active bytes of each chunk span that has any.
+    chunk_spans: BTreeMap<u64, u64>,
     sealed: VecDeque<Arc<Pack>>,
     sealed_footprint_bytes: u64,
     last_sequence: u64,
@@ -282,18 +282,18 @@ impl WriteBuffer {
         }
     }
 
-    /// Writes `data` over all earlier bytes; returns the packs of the block ranges that became full.
+    /// Writes `data` over all earlier bytes; returns the packs of the chunk spans that became full.
     pub fn write(&mut self, offset: u64, mut data: Bytes) -> Vec<Arc<Pack>> {
         let mut full = Vec::new();
         let mut at = offset;
         let written_bytes = data.len() as u64;
         while !data.is_empty() {
-            let range_start = at - at % BLOCK_RANGE_BYTES;
-            let length = (range_start + BLOCK_RANGE_BYTES - at).min(data.len() as u64);
+            let range_start = at - at % CHUNK_SPAN_BYTES;
+            let length = (range_start + CHUNK_SPAN_BYTES - at).min(data.len() as u64);
             let part = data.split_to(length as usize);
-            if length == BLOCK_RANGE_BYTES {
-                self.take_block_range(range_start);
-                full.push(self.seal(part, vec![whole_range(range_start, BLOCK_RANGE_BYTES)]));
+            if length == CHUNK_SPAN_BYTES {
+                self.take_chunk_span(range_start);
+                full.push(self.seal(part, vec![whole_range(range_start, CHUNK_SPAN_BYTES)]));
             } else {
                 // Copy a partial slice, which would otherwise keep the whole allocation alive.
                 let part = if length == written_bytes {
@@ -301,10 +301,10 @@ impl WriteBuffer {
                 } else {
                     Bytes::copy_from_slice(&part)
                 };
-                self.write_in_block_range(at, part);
-                if self.block_ranges.get(&range_start) == Some(&BLOCK_RANGE_BYTES) {
-                    let payload = self.take_block_range(range_start);
-                    full.push(self.seal(payload, vec![whole_range(range_start, BLOCK_RANGE_BYTES)]));
+                self.write_in_chunk_span(at, part);
+                if self.chunk_spans.get(&range_start) == Some(&CHUNK_SPAN_BYTES) {
+                    let payload = self.take_chunk_span(range_start);
+                    full.push(self.seal(payload, vec![whole_range(range_start, CHUNK_SPAN_BYTES)]));
                 }
             }
             at += length;
@@ -312,13 +312,13 @@ impl WriteBuffer {
         full
     }
 
-    /// Overwrites existing bytes and adds missing ones; `data` must lie within one block range.
-    fn write_in_block_range(&mut self, offset: u64, data: Bytes) {
+    /// Overwrites existing bytes and adds missing ones; `data` must lie within one chunk span.
+    fn write_in_chunk_span(&mut self, offset: u64, data: Bytes) {
         let end = offset + data.len() as u64;
-        let range_start = offset - offset % BLOCK_RANGE_BYTES;
+        let range_start = offset - offset % CHUNK_SPAN_BYTES;
         let mut gaps = Vec::new();
         let mut at = offset;
-        // A segment of the same block range that begins before `offset` may extend into the range.
+        // A segment of the same chunk span that begins before `offset` may extend into the range.
         let first = self
             .active
             .range(range_start..=offset)
@@ -354,7 +354,7 @@ impl WriteBuffer {
     /// reuses `data` if it is not shared.
     fn add(&mut self, range_start: u64, offset: u64, data: Bytes) {
         self.active_bytes += data.len() as u64;
-        *self.block_ranges.entry(range_start).or_default() += data.len() as u64;
+        *self.chunk_spans.entry(range_start).or_default() += data.len() as u64;
         if let Some((start, bytes)) = self.active.range_mut(range_start..offset).next_back()
             && start + bytes.len() as u64 == offset
         {
@@ -364,15 +364,15 @@ impl WriteBuffer {
         }
     }
 
-    /// Removes the active segments of a block range; returns their bytes joined.
-    fn take_block_range(&mut self, range_start: u64) -> Bytes {
-        let Some(bytes) = self.block_ranges.remove(&range_start) else {
+    /// Removes the active segments of a chunk span; returns their bytes joined.
+    fn take_chunk_span(&mut self, range_start: u64) -> Bytes {
+        let Some(bytes) = self.chunk_spans.remove(&range_start) else {
             return Bytes::new();
         };
         self.active_bytes -= bytes;
         let mut segments = self
             .active
-            .extract_if(range_start..range_start + BLOCK_RANGE_BYTES, |_, _| true)
+            .extract_if(range_start..range_start + CHUNK_SPAN_BYTES, |_, _| true)
             .map(|(_, bytes)| bytes);
         let mut joined = segments.next().unwrap_or_default();
         joined.reserve(bytes as usize - joined.len());
@@ -384,7 +384,7 @@ impl WriteBuffer {
 
     /// Seals all active segments into as few packs as possible; returns the packs.
     pub fn seal_all(&mut self) -> Vec<Arc<Pack>> {
-        self.seal_in_packs_of(BLOCK_RANGE_BYTES as usize)
+        self.seal_in_packs_of(CHUNK_SPAN_BYTES as usize)
     }
 
     /// Seals all active segments into inline packs, if one command can carry them together with the sealed
@@ -397,7 +397,7 @@ impl WriteBuffer {
 
     fn seal_in_packs_of(&mut self, pack_bytes_max: usize) -> Vec<Arc<Pack>> {
         let mut active = std::mem::take(&mut self.active);
-        self.block_ranges.clear();
+        self.chunk_spans.clear();
         let mut left_bytes = std::mem::take(&mut self.active_bytes) as usize;
         if active.len() == 1
             && left_bytes <= pack_bytes_max

@@ -392,7 +392,7 @@ async fn conflict_spares_unrelated_removals() {
         let unlink = quorumfs_proto::Operation::Unlink {
             parent: quorumfs_proto::command::Target::Inode(ROOT),
             name: quorumfs_proto::Name::new(name).unwrap(),
-            held: quorumfs_proto::command::Held::NotOpen,
+            held: quorumfs_proto::command::OpenBySender::No,
         };
         assert_eq!(one.mount.require_untouched(&[unlink], &began).await, expected);
     }

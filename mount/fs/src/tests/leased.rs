@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorumfs_client::{Cluster, Covered, LeaseHolder, UnlinkedHandler};
 use quorumfs_memory::{Connection, MemoryChunk, MemoryCluster};
 use quorumfs_proto::chunk::FilePlace;
-use quorumfs_proto::command::{AttributeChanges, Held, IfExists, NewInode, NewKind, RenameMode, Target};
+use quorumfs_proto::command::{AttributeChanges, OpenBySender, IfExists, NewInode, NewKind, RenameMode, Target};
 use quorumfs_proto::query::{EntryDetail, Reply};
 use quorumfs_proto::{ChunkId, Command, FsError, InodeNumber, Name, Operation, Outcome, Query, SessionId};
 
@@ -278,7 +278,7 @@ async fn changes_are_visible_to_other_sessions() {
                 2 => Some(Command::single(Operation::Unlink {
                     parent: Target::Inode(parent),
                     name: name(&text),
-                    held: Held::NotOpen,
+                    held: OpenBySender::No,
                 })),
                 3 => Some(Command::single(Operation::Rename {
                     from_parent: Target::Inode(parent),
@@ -286,7 +286,7 @@ async fn changes_are_visible_to_other_sessions() {
                     to_parent: Target::Inode(to_parent),
                     to_name: name(&to_text),
                     mode: [RenameMode::Replace, RenameMode::Exchange][random(2) as usize],
-                    held: Held::NotOpen,
+                    held: OpenBySender::No,
                 })),
                 4 => match truth.metadata().query(lookup(parent, &text)).await {
                     Ok(Reply::Attributes(found)) => Some(chmod(found.inode, random(0o1000) as u16)),

@@ -52,12 +52,12 @@ async fn whole_chunks_are_fetched_only_if_they_fit_the_cache() {
     assert_eq!(
         cluster.gets.load(Relaxed),
         (CHUNKS * CHUNKS) as u64,
-        "one part per chunk and block range"
+        "one part per chunk and chunk span"
     );
 }
 
 #[tokio::test]
-async fn a_gathered_block_range_hides_no_later_write_or_hole() {
+async fn a_gathered_chunk_span_hides_no_later_write_or_hole() {
     let cluster = MemoryCluster::new();
     let fs = mount_with(
         &cluster,

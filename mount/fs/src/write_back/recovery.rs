@@ -20,7 +20,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
 use quorumfs_proto::command::{
-    AttributeChanges, Condition, FileRange, Held, IfExists, NewInode, NewKind, Privileges, RenameMode,
+    AttributeChanges, Condition, FileRange, OpenBySender, IfExists, NewInode, NewKind, Privileges, RenameMode,
     SetTime, Target, XattrMode,
 };
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
@@ -322,7 +322,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
                 to_parent: Target::Inode(parent),
                 to_name: free.clone(),
                 mode: RenameMode::NoReplace,
-                held: Held::Open,
+                held: OpenBySender::Yes,
             };
             match self.send_alone(rename).await {
                 Ok(_) => {}

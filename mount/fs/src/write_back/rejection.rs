@@ -520,7 +520,7 @@ impl<C: Cluster> WriteBack<C> {
             Some(youngest) if is_named => youngest,
             _ => return Ok(false),
         };
-        // Sort by offset, because a full block range is sealed earlier than the bytes that precede it.
+        // Sort by offset, because a full chunk span is sealed earlier than the bytes that precede it.
         let mut parts = Vec::from_iter(packs.iter().flat_map(|pack| pack.parts()));
         parts.sort_by_key(|part| part.offset);
         let data = Bytes::from(Vec::from_iter(parts.iter().flat_map(|part| &part.bytes).copied()));

@@ -13,7 +13,7 @@
 )]
 
 mod connection;
-pub mod contact;
+pub mod node_search;
 pub mod files;
 mod http;
 pub mod tokens;

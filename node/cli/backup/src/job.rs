@@ -5,7 +5,7 @@
 //!
 //! Invariant: the cluster chooses neither a local path nor a command.
 
-pub mod contact;
+pub mod connection;
 pub mod corruption;
 pub mod invitation;
 pub mod local;

@@ -14,7 +14,7 @@ use quorumfs_runtime::mount_table;
 use quorumfs_runtime::processes;
 use serde::Serialize;
 
-use crate::contact::{self, Contact};
+use crate::mount_probe::{self, Contact};
 use crate::output::quoted;
 use crate::progress::in_background;
 use crate::settings::{DEFAULT_FILE, Settings};
@@ -111,7 +111,7 @@ impl JoinedMount {
     /// remedy.
     pub fn check(&self) -> anyhow::Result<Space> {
         let directory = self.directory.clone();
-        let reply = in_background(move || contact::ask(&directory));
+        let reply = in_background(move || mount_probe::ask(&directory));
         let reply = reply.recv_timeout(REPLY_TIMEOUT).map_err(|_| {
             anyhow!(
                 "no response within {} s, so applications wait; check the network, and `quorumfs status` on a node. {SEE_LOG}",

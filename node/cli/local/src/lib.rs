@@ -6,7 +6,7 @@
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "see `output`")]
 
-pub mod contact;
+pub mod mount_probe;
 pub mod exit_codes;
 pub mod file_errors;
 pub mod invitation;

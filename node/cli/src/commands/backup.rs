@@ -21,7 +21,7 @@ use jiff::civil::Time;
 use quorumfs_api::backups::{BackupContact, BackupJobRequest, NAME_RULE, NewBackupJob, is_job_name};
 use quorumfs_api_client::{Connection, Node, decode};
 use quorumfs_backup::Retention;
-use quorumfs_backup::job::contact::knows_cluster;
+use quorumfs_backup::job::connection::knows_cluster;
 use quorumfs_backup::job::invitation::JobInvitation;
 use quorumfs_backup::job::local::Store;
 use quorumfs_backup::job::{schedule, timer};

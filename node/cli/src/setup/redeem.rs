@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use quorumfs_api_client::Identity;
-use quorumfs_api_client::contact::random_text;
+use quorumfs_api_client::node_search::random_text;
 use quorumfs_client::TokenFile;
 use quorumfs_client::enrollment::{self, Key, label_of};
 use quorumfs_local::invitation::{Credentials, NodeString, Pasted};

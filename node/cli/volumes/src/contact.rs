@@ -15,7 +15,7 @@ use itertools::Itertools as _;
 use parking_lot::Mutex;
 use quorumfs_api::identities::{AuthorityView, ContactKeyRequest};
 use quorumfs_api::membership::MembershipView;
-use quorumfs_api_client::contact::{first_ready, next_addresses, random_text};
+use quorumfs_api_client::node_search::{first_ready, next_addresses, random_text};
 use quorumfs_api_client::{Connection, Node};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::output::say_aside;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::sys::statvfs::Statvfs;
 use parking_lot::{Condvar, Mutex};
-use quorumfs_local::contact::{self, Contact};
+use quorumfs_local::mount_probe::{self, Contact};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// No mount has this attribute. The kernel checks no permission for its namespace, so the reply does not need
@@ -51,7 +51,7 @@ pub struct Probes {
 impl Probes {
     /// Returns the condition of the mount with this device number, which is at `path`. It asks the cluster.
     pub fn condition(&self, device: &str, path: &Path) -> Condition {
-        let ask = |path: PathBuf| match contact::ask(&path) {
+        let ask = |path: PathBuf| match mount_probe::ask(&path) {
             Ok(Contact::Confirmed(usage)) => Condition::Working(usage),
             Ok(Contact::Unknown(_) | Contact::NotYet) => Condition::Silent,
             Err(Errno::ENOTCONN | Errno::ECONNABORTED) => Condition::Dead,

@@ -9,7 +9,7 @@ use std::num::NonZeroU32;
 use quorumfs_metadata::backups::JobChange;
 use quorumfs_metadata::backups::restores::Attempt;
 use quorumfs_metadata::identities::{Credentials, Identities, Provenance};
-use quorumfs_metadata::machines::Held;
+use quorumfs_metadata::machines::CredentialId;
 use quorumfs_metadata::{MountToken, Token, TokenId};
 use quorumfs_proto::layout::Slot;
 use quorumfs_proto::scope::Owner;
@@ -99,7 +99,7 @@ pub enum AdminRequest {
     /// Records who has created a token, an invitation or a backup job.
     SetProvenance(TokenId, Provenance),
     /// Records that a machine has used a credential.
-    NoteMachine(Held, Machine),
+    NoteMachine(CredentialId, Machine),
     /// Begins the fence of a machine, or with `false` ends it.
     FenceMachine(Machine, bool),
     /// Replaces the contact key of an API token.

@@ -17,7 +17,7 @@ use quorumfs_api::files::{MODE_HEADER, OWNER_HEADER};
 use quorumfs_client::Client;
 use quorumfs_fs::{Destination, Detached, NewFile};
 use quorumfs_proto::command::{
-    AttributeChanges, Held, IfExists, NewInode, NewKind, RenameMode, SetTime, Target,
+    AttributeChanges, OpenBySender, IfExists, NewInode, NewKind, RenameMode, SetTime, Target,
 };
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::query::DirectoryEntry;
@@ -196,7 +196,7 @@ impl Call {
                 to_parent: Target::Inode(into.parent),
                 to_name: into.name(),
                 mode,
-                held: Held::Open,
+                held: OpenBySender::Yes,
             });
             match fs_result(self.access.apply(operations).await)? {
                 Ok(_) => return Ok(into.found.is_none()),

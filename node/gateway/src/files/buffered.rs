@@ -84,7 +84,7 @@ impl<S: Sync> FromRequest<S> for Buffered {
 
     async fn from_request(request: Request, _: &S) -> Result<Buffered, ApiError> {
         let (head, body) = request.with_limited_body().into_parts();
-        let held = head.extensions.get::<Arc<Held>>();
+        let held = head.extensions.get::<Arc<BodyMemory>>();
         let service = held.map(|held| &*held.service);
         let timeouts = service.map(|service| service.node.timeouts).unwrap_or_default();
         // A list of short strings grows most. The routes with larger bodies decode one item at a time.
@@ -105,7 +105,7 @@ impl<S: Sync> FromRequest<S> for Buffered {
 }
 
 /// The memory of a request's [`Buffered`] body.
-struct Held {
+struct BodyMemory {
     service: Arc<Service>,
     memory: OnceLock<Option<Reservation>>,
 }
@@ -117,7 +117,7 @@ pub(crate) async fn hold_memory(
     next: Next,
 ) -> Response {
     let memory = OnceLock::new();
-    let held = Arc::new(Held { service, memory });
+    let held = Arc::new(BodyMemory { service, memory });
     request.extensions_mut().insert(Arc::clone(&held));
     next.run(request).await
 }

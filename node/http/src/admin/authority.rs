@@ -14,7 +14,7 @@ use quorumfs_api::identities::{
 };
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::identities::{Credentials, Identities, Rotation, Stage};
-use quorumfs_metadata::machines::Held;
+use quorumfs_metadata::machines::CredentialId;
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
@@ -147,7 +147,7 @@ async fn adopt(
     let identities = store::update(context, &change).await.map_err(not_changed)?;
     // The machine keeps its copy of the key.
     if let Some(machine) = machine_of(&headers) {
-        node.sightings().note(Held::key(&ca.fingerprint), machine);
+        node.sightings().note(CredentialId::key(&ca.fingerprint), machine);
     }
     // The next client must not see the long certificate. The keeper repeats and reports a failure.
     if keeper::is_unfit(&tls) {

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use quorumfs_api::access::{LINK_SCOPE, PASSWORD_SCOPE, TokenView};
 use quorumfs_api::time::rfc3339;
-use quorumfs_metadata::machines::Held;
+use quorumfs_metadata::machines::CredentialId;
 use quorumfs_metadata::people::{Holding, People};
 use quorumfs_metadata::{Failure, Link, MountToken, Token, TokenId, TokenScope, View};
 use quorumfs_node_gateway::files::path::{display, joined};
@@ -132,7 +132,7 @@ pub(super) fn all_tokens(view: &View) -> Result<Vec<TokenView>, Failure> {
 
 /// Returns when a token was last presented over HTTP, or by a mount that connected.
 pub(super) fn last_use(view: &View, id: TokenId) -> Result<Option<Timestamp>, Failure> {
-    let by_machines = view.uses_of(Held::Token(id))?.into_iter().map(|one| one.last);
+    let by_machines = view.uses_of(CredentialId::Token(id))?.into_iter().map(|one| one.last);
     Ok(by_machines.chain(view.last_use(id)?).max())
 }
 

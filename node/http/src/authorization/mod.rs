@@ -39,7 +39,7 @@ use headers::authorization::{Authorization, Bearer};
 use parking_lot::Mutex;
 use quorumfs_api::machines::WORKER_TOKEN;
 use quorumfs_metadata::backups::JobSettings;
-use quorumfs_metadata::machines::Held;
+use quorumfs_metadata::machines::CredentialId;
 use quorumfs_metadata::people::{Holding, People};
 use quorumfs_metadata::{ClusterKey, Token, TokenId, TokenScope, View};
 use quorumfs_node_shared::sightings::key_of;
@@ -416,7 +416,7 @@ impl Authorizer {
         let token = request_token(request.headers()).ok().flatten().filter(is_valid);
         let token = token.map(|token| match &self.own {
             Some(own) if token.id == OwnToken::ID => own.held(&self.node),
-            _ => Held::Token(token.id),
+            _ => CredentialId::Token(token.id),
         });
         for held in key.into_iter().chain(token) {
             self.node.sightings().note(held, machine.clone());

@@ -7,7 +7,7 @@ use std::path::Path;
 use quorumfs_metadata::TokenId;
 use quorumfs_proto::Sha256;
 
-use quorumfs_metadata::machines::Held;
+use quorumfs_metadata::machines::CredentialId;
 use quorumfs_node_shared::node::Node;
 use quorumfs_node_shared::token_text::TokenText;
 use quorumfs_node_storage::private_files::create_private;
@@ -45,8 +45,8 @@ impl OwnToken {
     }
 
     /// Returns the name of this token in the record of machines.
-    pub(super) fn held(&self, node: &Node) -> Held {
-        Held::admin_token(node.own().id.slot, &self.0.0)
+    pub(super) fn held(&self, node: &Node) -> CredentialId {
+        CredentialId::admin_token(node.own().id.slot, &self.0.0)
     }
 
     pub(super) fn is(&self, shown: &TokenText) -> bool {

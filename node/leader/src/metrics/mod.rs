@@ -309,14 +309,14 @@ impl CountedCommand {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorumfs_proto::command::{Held, Target};
+    use quorumfs_proto::command::{OpenBySender, Target};
     use quorumfs_proto::{FsError, InodeNumber, Name, Operation, Outcome, Refusal};
 
     fn unlink() -> Operation {
         Operation::Unlink {
             parent: Target::Inode(InodeNumber::ROOT),
             name: Name::new(&b"x"[..]).unwrap(),
-            held: Held::NotOpen,
+            held: OpenBySender::No,
         }
     }
 

@@ -10,7 +10,7 @@ use super::tables::{CredentialsRow, IdentitiesRow, Provenances};
 use super::{Credentials, Identities, Provenance};
 use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
-use crate::machines::Held;
+use crate::machines::CredentialId;
 use crate::machines::tables::MachineUses;
 use crate::tables::Tokens;
 use crate::tokens::{Token, TokenId};
@@ -59,7 +59,7 @@ impl RowWriter {
                 .iter()
                 .all(|kept| kept.key != dropped.key)
             {
-                self.remove_existing::<MachineUses>(&Held::key(&dropped.key))?;
+                self.remove_existing::<MachineUses>(&CredentialId::key(&dropped.key))?;
             }
         }
         Ok(())
@@ -79,7 +79,7 @@ impl RowWriter {
     pub(crate) fn drop_unused_provenance(&mut self, id: TokenId) -> Result<(), StorageFault> {
         if !self.is_credential(id)? {
             self.remove_existing::<Provenances>(&id)?;
-            self.remove_existing::<MachineUses>(&Held::Token(id))?;
+            self.remove_existing::<MachineUses>(&CredentialId::Token(id))?;
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 use quorumfs_proto::{FsError, Machine, level};
 
 use super::tables::{MachineFences, MachineUses};
-use super::{Fence, Held, USES_MAX, Use};
+use super::{Fence, CredentialId, USES_MAX, Use};
 use crate::apply::writer::RowWriter;
 use crate::fault::Failure;
 
@@ -11,9 +11,9 @@ const FENCES_MAX: usize = if cfg!(test) { 3 } else { 10_000 };
 
 impl RowWriter {
     /// Applies [`crate::LogBody::NoteMachine`].
-    pub(crate) fn note_machine(&mut self, held: Held, machine: &Machine) -> Result<(), Failure> {
+    pub(crate) fn note_machine(&mut self, held: CredentialId, machine: &Machine) -> Result<(), Failure> {
         self.require_level(level::MACHINES)?;
-        if let Held::Token(id) = held
+        if let CredentialId::Token(id) = held
             && !self.is_credential(id)?
         {
             return Ok(());

@@ -20,7 +20,7 @@ pub const USES_MAX: usize = if cfg!(test) { 3 } else { 128 };
 
 /// A credential that machines can hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Held {
+pub enum CredentialId {
     /// No credential, because the cluster requires none.
     Nothing,
     /// An API token, a mount token or the token of a backup job.
@@ -33,15 +33,15 @@ pub enum Held {
     AdminToken(u16, u64),
 }
 
-impl Held {
+impl CredentialId {
     /// Returns the private key with this fingerprint.
-    pub fn key(fingerprint: &[u8; 32]) -> Held {
-        Held::Key(beginning_of(fingerprint))
+    pub fn key(fingerprint: &[u8; 32]) -> CredentialId {
+        CredentialId::Key(beginning_of(fingerprint))
     }
 
     /// Returns the `admin-token` with this digest.
-    pub fn admin_token(slot: u16, digest: &[u8; 32]) -> Held {
-        Held::AdminToken(slot, beginning_of(digest))
+    pub fn admin_token(slot: u16, digest: &[u8; 32]) -> CredentialId {
+        CredentialId::AdminToken(slot, beginning_of(digest))
     }
 }
 

@@ -3,7 +3,7 @@
 use quorumfs_proto::{MachineId, MountOrigin, SessionId};
 
 use super::tables::{MachineFences, MachineUses};
-use super::{Fence, Held, Use};
+use super::{Fence, CredentialId, Use};
 use crate::fault::Failure;
 use crate::store::overlay::KeyRange;
 use crate::tables::Rows as _;
@@ -11,12 +11,12 @@ use crate::view::View;
 
 impl View {
     /// Returns the uses of all credentials.
-    pub fn machine_uses(&self) -> Result<Vec<(Held, Vec<Use>)>, Failure> {
+    pub fn machine_uses(&self) -> Result<Vec<(CredentialId, Vec<Use>)>, Failure> {
         Ok(self.collect::<MachineUses>(KeyRange::prefix(MachineUses::PREFIX), usize::MAX)?)
     }
 
     /// Returns the uses of one credential.
-    pub fn uses_of(&self, held: Held) -> Result<Vec<Use>, Failure> {
+    pub fn uses_of(&self, held: CredentialId) -> Result<Vec<Use>, Failure> {
         Ok(self.get::<MachineUses>(&held)?.unwrap_or_default())
     }
 

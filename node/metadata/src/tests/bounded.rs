@@ -177,7 +177,7 @@ fn a_move_below_a_very_deep_directory_is_refused() {
         to_parent: Target::Inode(to_parent),
         to_name: name(to_name),
         mode: RenameMode::Replace,
-        held: Held::NotOpen,
+        held: OpenBySender::No,
     };
     let refused = node.operate(rename(ROOT, deepest, "moved"));
     assert_eq!(refused.unwrap_err(), FsError::NameTooLong);

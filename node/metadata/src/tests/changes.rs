@@ -1,6 +1,6 @@
 //! Tests of the changes that an entry reports, which determine the leases to recall.
 
-use quorumfs_proto::command::{AttributeChanges, Held, NewKind, RenameMode, Target};
+use quorumfs_proto::command::{AttributeChanges, OpenBySender, NewKind, RenameMode, Target};
 use quorumfs_proto::lease::ContentChange;
 use quorumfs_proto::{Command, InodeNumber, Operation, SessionId};
 
@@ -35,7 +35,7 @@ fn change_lists_its_inodes_and_names() {
         to_parent: Target::Inode(directory),
         to_name: name("new"),
         mode: RenameMode::Replace,
-        held: Held::NotOpen,
+        held: OpenBySender::No,
     };
     let found = changed(&mut node, renamed);
     for touched in [(root.0, 1), (directory.0, 1), (file.0, 0)] {
@@ -43,7 +43,7 @@ fn change_lists_its_inodes_and_names() {
     }
     assert_eq!(found.len(), 4, "the replaced file, too: {found:?}");
     assert_eq!(
-        changed(&mut node, unlink(directory, "new", Held::NotOpen)).len(),
+        changed(&mut node, unlink(directory, "new", OpenBySender::No)).len(),
         2
     );
 }

@@ -110,7 +110,7 @@ fn entry_condition_guards_command() {
                 name: name(text),
                 seen,
             }),
-            unlink(ROOT, "f", Held::Open),
+            unlink(ROOT, "f", OpenBySender::Yes),
         ],
     };
     node.operate(truncate(file, 10)).unwrap();
@@ -248,7 +248,7 @@ fn path_lock_ends_with_its_target() {
     lock(&mut node, "a/f", 1, LockMode::Exclusive).unwrap();
     let directory = node.view().lookup(ROOT, &name("a")).unwrap().inode;
     // This change comes from a mount, and mounts ignore path locks.
-    node.operate(unlink(directory, "f", Held::Open)).unwrap();
+    node.operate(unlink(directory, "f", OpenBySender::Yes)).unwrap();
     assert!(node.view().path_locks(&path("a")).unwrap().is_empty());
     assert!(allows(&mut node, 2, "a", PathUse::Removes, &[]));
     make(&mut node, "a/f");

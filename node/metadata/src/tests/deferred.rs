@@ -1,6 +1,6 @@
 //! Tests of deferred operations.
 
-use quorumfs_proto::command::{Command, Held, NewKind, Operation, RenameMode, Target};
+use quorumfs_proto::command::{Command, OpenBySender, NewKind, Operation, RenameMode, Target};
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotKind};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult, Outcome, Timestamp};
 
@@ -104,9 +104,9 @@ fn deferred_removal_spares_a_replacement() {
         to_parent: Target::Inode(ROOT),
         to_name: name(to),
         mode: RenameMode::Replace,
-        held: Held::Open,
+        held: OpenBySender::Yes,
     };
-    let removal = unlink(ROOT, "new", Held::Open);
+    let removal = unlink(ROOT, "new", OpenBySender::Yes);
     for stale in [
         deferred(then, old, None, removal.clone()),
         deferred(then, moved, None, rename("new")),

@@ -199,10 +199,10 @@ fn uses_are_bounded_and_never_displaced() {
         })
     };
     for id in [5, 4, 5, 3, 2, 1] {
-        note(&mut node, machines::Held::Key(1), id);
+        note(&mut node, machines::CredentialId::Key(1), id);
     }
-    note(&mut node, machines::Held::Key(2), 1);
-    note(&mut node, machines::Held::Token(TokenId(1)), 1);
+    note(&mut node, machines::CredentialId::Key(2), 1);
+    note(&mut node, machines::CredentialId::Token(TokenId(1)), 1);
     let recorded = node.view().machine_uses().unwrap().into_iter();
     let users = recorded.map(|(_, uses)| Vec::from_iter(uses.iter().map(|one| one.machine.id.0)));
     assert_eq!(Vec::from_iter(users), [vec![5, 4, 3], vec![1]]);

@@ -75,7 +75,7 @@ fn an_unlinked_file_lives_until_every_session_has_let_go() {
     node.call(1, write_chunks(Target::Inode(file), 1, 1, &[0, 10], 10))
         .0
         .unwrap();
-    let removed = node.operate(unlink(ROOT, "f", Held::NotOpen)).unwrap();
+    let removed = node.operate(unlink(ROOT, "f", OpenBySender::No)).unwrap();
     assert_eq!(
         removed.results,
         [OperationResult::Removed {
@@ -121,7 +121,7 @@ fn a_small_file_is_freed_by_the_last_release_itself() {
     node.call(1, write_chunks(Target::Inode(file), 1, 1, &[0], 10))
         .0
         .unwrap();
-    node.operate(unlink(ROOT, "f", Held::Open)).unwrap();
+    node.operate(unlink(ROOT, "f", OpenBySender::Yes)).unwrap();
     let release = Command::single(Operation::ReleaseUnlinked { inodes: vec![file] });
     let (outcome, effects) = node.call(1, release);
     assert!(outcome.unwrap().touched.is_empty());
@@ -181,7 +181,7 @@ fn ended_session_drops_pins_in_steps() {
     for n in 0..count {
         let text = format!("f{n}");
         node.operate(create(ROOT, &text, NewKind::File)).unwrap();
-        node.operate(unlink(ROOT, &text, Held::NotOpen)).unwrap();
+        node.operate(unlink(ROOT, &text, OpenBySender::No)).unwrap();
     }
     let session = SessionId(2);
     node.apply(LogBody::EndSession { session });

@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use bytes::Bytes;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use quorumfs_proto::command::{Held, NewKind, Operation, Target, XattrMode};
+use quorumfs_proto::command::{OpenBySender, NewKind, Operation, Target, XattrMode};
 use quorumfs_proto::{InodeNumber, XattrName};
 
 use super::support::*;
@@ -183,7 +183,7 @@ fn a_release_frees_no_more_inodes_than_a_step() {
     let names = Vec::from_iter((0..100).map(|number| number.to_string()));
     let inodes = Vec::from_iter(names.iter().map(|text| create_large(&mut node, text, 0)));
     for text in &names {
-        node.operate(unlink(InodeNumber::ROOT, text, Held::Open)).unwrap();
+        node.operate(unlink(InodeNumber::ROOT, text, OpenBySender::Yes)).unwrap();
     }
     node.answer_all(1, &inodes);
     node.reclaim(1024);
@@ -225,7 +225,7 @@ fn a_large_file_that_no_snapshot_contains_can_be_freed_out_of_turn() {
     assert!(!node.view().is_large_and_unkept(old).unwrap());
     assert!(node.view().is_large_and_unkept(new).unwrap());
     node.unlink_for_all("old");
-    node.operate(unlink(InodeNumber::ROOT, "new", Held::Open))
+    node.operate(unlink(InodeNumber::ROOT, "new", OpenBySender::Yes))
         .unwrap();
     let history_rows = node.view().history_rows().unwrap();
     let step = LogBody::FreeFile {

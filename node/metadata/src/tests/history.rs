@@ -103,7 +103,7 @@ impl History {
 
     pub fn operation(&mut self, session: SessionId, op: &Op, chunks: &mut Vec<NewChunk>) -> Operation {
         let text = |n: u8| name(["a", "b", "c", "d"][usize::from(n)]);
-        let held = |open: bool| if open { Held::Open } else { Held::NotOpen };
+        let held = |open: bool| if open { OpenBySender::Yes } else { OpenBySender::No };
         let existing = |open: bool| if open { IfExists::Open } else { IfExists::Refuse };
         let privileges = |drop: bool| if drop { Privileges::Drop } else { Privileges::Keep };
         let xattr = |n: u8| {

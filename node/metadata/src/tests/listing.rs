@@ -82,7 +82,7 @@ fn a_large_directory_lists_completely_while_it_changes() {
             break;
         }
         after = page.entries.last().unwrap().cookie;
-        node.operate(unlink(ROOT, &go[round], Held::NotOpen)).unwrap();
+        node.operate(unlink(ROOT, &go[round], OpenBySender::No)).unwrap();
         node.operate(create(ROOT, &format!("new{round}"), NewKind::File))
             .unwrap();
         round += 1;

@@ -158,7 +158,7 @@ impl Model {
                     return Err(FsError::NotEmpty);
                 }
                 self.detach(parent, name);
-                self.lose_link(inode, Held::Open);
+                self.lose_link(inode, OpenBySender::Yes);
                 Ok(OperationResult::Removed { inode, last: true })
             }
             Operation::Rename {
@@ -412,11 +412,11 @@ impl Model {
         self.touch_entries(parent);
     }
 
-    fn lose_link(&mut self, number: InodeNumber, held: Held) -> bool {
+    fn lose_link(&mut self, number: InodeNumber, held: OpenBySender) -> bool {
         let asks = self.asks;
         let living = self.living.clone();
         let mut holders = living.clone();
-        if held == Held::NotOpen {
+        if held == OpenBySender::No {
             holders.remove(&self.session);
         }
         let is_directory = self.is_directory(number);
@@ -469,7 +469,7 @@ impl Model {
         }
         if let Some(replaced) = replaced {
             self.detach(parent, name);
-            self.lose_link(replaced, Held::Open);
+            self.lose_link(replaced, OpenBySender::Yes);
         }
         let found = self.get(inode)?;
         found.held_by.clear();
@@ -497,7 +497,7 @@ impl Model {
         from: (InodeNumber, &Name),
         to: (InodeNumber, &Name),
         mode: RenameMode,
-        held: Held,
+        held: OpenBySender,
     ) -> Verdict<OperationResult> {
         self.directory(to.0)?;
         let inode = self.named(from.0, from.1)?.ok_or(FsError::NotFound)?;
@@ -539,7 +539,7 @@ impl Model {
         self.detach(from.0, from.1);
         self.detach(to.0, to.1);
         let held = if self.is_directory(other) {
-            Held::Open
+            OpenBySender::Yes
         } else {
             held
         };

@@ -31,7 +31,7 @@ pub(super) fn rename(from: (InodeNumber, &str), to: (InodeNumber, &str)) -> Oper
         to_parent: Target::Inode(to.0),
         to_name: name(to.1),
         mode: RenameMode::Replace,
-        held: Held::NotOpen,
+        held: OpenBySender::No,
     }
 }
 
@@ -174,7 +174,7 @@ proptest! {
                     let parent = Target::Inode(directory(at));
                     let removed = Operation::RemoveDirectory { parent, name: super::support::name(text(name)) };
                     let _refused = node.operate(removed);
-                    Some(unlink(directory(at), text(name), Held::NotOpen))
+                    Some(unlink(directory(at), text(name), OpenBySender::No))
                 }
                 Step::Move(from, name, to, new) => Some(rename((directory(from), text(name)), (directory(to), text(new)))),
                 Step::Link(at, to, name) => {
@@ -252,7 +252,7 @@ fn quota_counts_existing_linked_files() {
     assert!(node.view().quotas(home).unwrap()[0].is_counting);
     count_all(&mut node, 1);
     assert_eq!(used(&node, home), QuotaUse { bytes: 60, inodes: 2 });
-    node.operate(unlink(below, "a", Held::Open)).unwrap();
+    node.operate(unlink(below, "a", OpenBySender::Yes)).unwrap();
     assert_eq!(used(&node, home), QuotaUse { bytes: 0, inodes: 1 });
     for (parent, text) in [(home, "below"), (ROOT, "home")] {
         let parent = Target::Inode(parent);
@@ -302,7 +302,7 @@ fn deleted_file_is_limited_after_an_upgrade() {
     let home = directory(&mut node, ROOT, "home");
     node.operate(set_quota(home, limits(Some(100), None))).unwrap();
     let file = node.entry(create(home, "log", NewKind::File));
-    node.operate(unlink(home, "log", Held::Open)).unwrap();
+    node.operate(unlink(home, "log", OpenBySender::Yes)).unwrap();
     let write = |node: &mut Node, counter, offset| {
         let write = write_chunks(Target::Inode(file), 1, counter, &[offset], 60);
         node.call(1, write).0.err()

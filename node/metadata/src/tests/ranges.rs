@@ -225,7 +225,7 @@ fn a_whiteout_takes_the_place_of_a_name_that_was_moved() {
         to_parent: Target::Inode(ROOT),
         to_name: name("to"),
         mode: RenameMode::Whiteout,
-        held: Held::NotOpen,
+        held: OpenBySender::No,
     };
     node.operate(rename).unwrap();
     let left = node.view().lookup(ROOT, &name("from")).unwrap();

@@ -232,7 +232,7 @@ fn nothing_outside_is_changed_or_shown() {
     };
     for operation in [
         create(b, "new", NewKind::File),
-        unlink(b, "f", Held::NotOpen),
+        unlink(b, "f", OpenBySender::No),
         link(other, (a, "new")),
         link(own, (b, "new")),
         rename((b, "f"), (a, "new")),
@@ -380,7 +380,7 @@ fn files_without_a_name_stay_in_their_scope() {
     let nested = directory(&mut node, a, "nested");
     node.operate(set_quota(nested, limits(None, None))).unwrap();
     let unlinked = node.entry(create(nested, "f", NewKind::File));
-    run(&mut node, unlink(nested, "f", Held::Open)).unwrap();
+    run(&mut node, unlink(nested, "f", OpenBySender::Yes)).unwrap();
     node.operate(rename((a, "nested"), (b, "nested"))).unwrap();
     for file in [unnamed, unlinked] {
         run(&mut node, truncate(file, 1)).unwrap();

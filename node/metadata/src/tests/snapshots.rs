@@ -32,7 +32,7 @@ pub(super) fn rename(from: (InodeNumber, &str), to: (InodeNumber, &str)) -> Oper
         to_parent: Target::Inode(to.0),
         to_name: name(to.1),
         mode: RenameMode::Replace,
-        held: Held::NotOpen,
+        held: OpenBySender::No,
     }
 }
 

@@ -180,8 +180,8 @@ fn a_command_that_is_refused_in_the_middle_leaves_no_trace() {
     let mut command = write_chunks(Target::Created(0), 1, 10, &[0], 10);
     command.operations.insert(0, create(ROOT, "new", NewKind::File));
     command.operations.push(truncate(before, 20));
-    command.operations.push(unlink(ROOT, "before", Held::Open));
-    command.operations.push(unlink(ROOT, "missing", Held::Open));
+    command.operations.push(unlink(ROOT, "before", OpenBySender::Yes));
+    command.operations.push(unlink(ROOT, "missing", OpenBySender::Yes));
     let (outcome, effects) = node.call(1, command.clone());
     assert_eq!(outcome, Err(FsError::NotFound));
     assert!(effects.is_empty());
@@ -372,7 +372,7 @@ fn views_and_snapshots_stay_as_they_were() {
     let snapshot_rows = || snapshot.rows().collect::<Result<Vec<_>, _>>().unwrap();
     let rows_before = snapshot_rows();
     for n in 0..3 {
-        node.operate(unlink(ROOT, "early", Held::NotOpen)).unwrap();
+        node.operate(unlink(ROOT, "early", OpenBySender::No)).unwrap();
         node.operate(create(ROOT, "early", NewKind::Directory)).unwrap();
         node.operate(Operation::RemoveDirectory {
             parent: Target::Inode(ROOT),

@@ -103,7 +103,7 @@ impl Node {
 
     /// Removes the last name of `text` in the root directory; no session holds the inode.
     pub fn unlink_for_all(&mut self, text: &str) {
-        self.operate(unlink(InodeNumber::ROOT, text, Held::NotOpen))
+        self.operate(unlink(InodeNumber::ROOT, text, OpenBySender::No))
             .unwrap();
         for session in self.view().living_sessions() {
             self.answer_all(session.0, &[]);
@@ -226,7 +226,7 @@ pub fn create(parent: InodeNumber, text: &str, kind: NewKind) -> Operation {
     }
 }
 
-pub fn unlink(parent: InodeNumber, text: &str, held: Held) -> Operation {
+pub fn unlink(parent: InodeNumber, text: &str, held: OpenBySender) -> Operation {
     Operation::Unlink {
         parent: Target::Inode(parent),
         name: name(text),

@@ -14,7 +14,7 @@ fn unlinked_file(node: &mut Node, text: &str, counter: u64) -> InodeNumber {
     let file = node.entry(create(ROOT, text, NewKind::File));
     let write = write_chunks(Target::Inode(file), 1, counter, &[0], 10);
     node.call(1, write).0.unwrap();
-    node.operate(unlink(ROOT, text, Held::Open)).unwrap();
+    node.operate(unlink(ROOT, text, OpenBySender::Yes)).unwrap();
     file
 }
 
@@ -28,7 +28,7 @@ fn cost_of_unlink(sessions: u64) -> (usize, u64) {
     node.operate(create(ROOT, "f", NewKind::File)).unwrap();
     let rows = dump(&node.view()).len();
     let bytes = node.store.overlay_bytes();
-    node.operate(unlink(ROOT, "f", Held::Open)).unwrap();
+    node.operate(unlink(ROOT, "f", OpenBySender::Yes)).unwrap();
     (
         dump(&node.view()).len() - rows,
         node.store.overlay_bytes() - bytes,
@@ -171,7 +171,7 @@ fn reply_applies_once_within_its_range() {
 fn orphans_and_older_clients_work_after_upgrade() {
     let mut node = Node::with_sessions(2);
     node.operate(create(ROOT, "old", NewKind::File)).unwrap();
-    node.operate(unlink(ROOT, "old", Held::Open)).unwrap();
+    node.operate(unlink(ROOT, "old", OpenBySender::Yes)).unwrap();
     node.apply(LogBody::RaiseFeatureLevel { level: 3 });
     let new = unlinked_file(&mut node, "new", 1);
     check_invariants(&node.view());
@@ -292,7 +292,7 @@ fn freeing_skips_earlier_tombstones() {
     unlinked_file(&mut node, "high", FILES + 10);
     node.answer_all(1, &[]);
     assert_eq!(node.reclaim(7).len(), 1);
-    node.operate(unlink(ROOT, "low", Held::Open)).unwrap();
+    node.operate(unlink(ROOT, "low", OpenBySender::Yes)).unwrap();
     assert_eq!(node.answer_all(1, &[low]), 1);
     node.reclaim(7);
     assert!(is_there(&node, low));

@@ -30,7 +30,7 @@
 //! Invariants: `orphans` and `pins` store the same relation in both directions. `reclaimable` contains every
 //! unpinned orphan and every file with cuts. It may also contain stale entries, which the next step removes.
 
-use quorumfs_proto::command::Held;
+use quorumfs_proto::command::OpenBySender;
 use quorumfs_proto::{FsError, InodeNumber, OperationResult, SessionId};
 
 use crate::apply::transaction::Transaction;
@@ -51,7 +51,7 @@ use crate::tokens::apply::confinement::{is_outside, keep_in_scope};
 
 /// Records that the inode has lost its last name. Every session with a mark is queried about it, including
 /// the sender, regardless of `held`.
-fn make_unlinked(transaction: &mut Transaction, inode: InodeNumber, held: Held) -> Result<(), Failure> {
+fn make_unlinked(transaction: &mut Transaction, inode: InodeNumber, held: OpenBySender) -> Result<(), Failure> {
     let quotas = quotas_for_unnamed(transaction, inode)?;
     keep_in_scope(transaction, inode)?;
     // `None` if the cluster itself frees a tree.
@@ -65,7 +65,7 @@ fn make_unlinked(transaction: &mut Transaction, inode: InodeNumber, held: Held) 
         charged_bytes: 0,
     };
     for session in transaction.writer.summary.unlinked.marks.unmarked() {
-        if held == Held::Open || Some(session) != sender {
+        if held == OpenBySender::Yes || Some(session) != sender {
             transaction.writer.put::<Holds>(&(session, inode), &());
             record.holds += 1;
         }
@@ -262,13 +262,13 @@ pub(crate) fn reclaim_step(
 pub(crate) fn make_orphan(
     transaction: &mut Transaction,
     inode: InodeNumber,
-    held: Held,
+    held: OpenBySender,
 ) -> Result<(), Failure> {
     if transaction.bounded_work() {
         return make_unlinked(transaction, inode, held);
     }
     let sender = transaction.session()?;
-    let may_hold = |session: &SessionId| held == Held::Open || *session != sender;
+    let may_hold = |session: &SessionId| held == OpenBySender::Yes || *session != sender;
     let waiting_for = transaction.writer.living_sessions().filter(may_hold).collect();
     put_orphan(
         transaction,

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 use quorumfs_proto::command::{
-    AttributeChanges, Condition, FileRange, Held, IfExists, NewInode, NewKind, Privileges, RenameMode,
+    AttributeChanges, Condition, FileRange, OpenBySender, IfExists, NewInode, NewKind, Privileges, RenameMode,
     Target, XattrMode,
 };
 use quorumfs_proto::key_listing::{KeyQuery, KeyReader};
@@ -132,7 +132,7 @@ pub fn transfers(from: Tree, to: Tree) -> Vec<Operation> {
             to_parent: parent,
             to_name: name("moved"),
             mode: RenameMode::Replace,
-            held: Held::NotOpen,
+            held: OpenBySender::No,
         },
     ]
 }
@@ -163,7 +163,7 @@ pub fn changes(session: SessionId, tree: Tree, content_version: u64) -> Vec<Comm
     let unlink = |text| Operation::Unlink {
         parent,
         name: name(text),
-        held: Held::NotOpen,
+        held: OpenBySender::No,
     };
     let mut commands = vec![
         vec![

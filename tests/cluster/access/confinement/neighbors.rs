@@ -1,6 +1,6 @@
 //! A modified client that stays in its directory cannot harm the rest of the cluster from there.
 
-use quorumfs_proto::command::{Held, Target};
+use quorumfs_proto::command::{OpenBySender, Target};
 use quorumfs_proto::lease::RecallScope;
 use quorumfs_proto::{
     Chunk, ChunkBody, ClientRequest, ClientResponse, Command, InodeNumber, Operation, Query, Refusal,
@@ -105,7 +105,7 @@ fn others_deleted_files_are_freed() {
         let unlink = Operation::Unlink {
             parent: Target::Inode(parent),
             name: calls::name("file"),
-            held: Held::NotOpen,
+            held: OpenBySender::No,
         };
         session.mutate(&Command::single(unlink)).expect("unlink");
     }

@@ -37,10 +37,10 @@ enum Step {
     Commit,
 }
 
-/// Offsets cluster at block range borders, where the edge cases are.
+/// Offsets cluster at chunk span borders, where the edge cases are.
 fn step() -> impl Strategy<Value = Step> {
     let offset = (0u64..3, 0u64..4000, prop::bool::ANY).prop_map(|(number, by, before)| {
-        let border = number * BLOCK_RANGE_BYTES;
+        let border = number * CHUNK_SPAN_BYTES;
         if before {
             border.saturating_sub(by)
         } else {
@@ -48,7 +48,7 @@ fn step() -> impl Strategy<Value = Step> {
         }
     });
     let length =
-        prop_oneof![4 => 1usize..3000, 1 => Just(BLOCK_RANGE_BYTES as usize), 1 => 1usize..2_500_000];
+        prop_oneof![4 => 1usize..3000, 1 => Just(CHUNK_SPAN_BYTES as usize), 1 => 1usize..2_500_000];
     prop_oneof![
         8 => (offset, length, any::<u8>()).prop_map(|(offset, length, byte)| Step::Write { offset, length, byte }),
         1 => Just(Step::Seal),
@@ -61,7 +61,7 @@ proptest! {
     #[test]
     fn reads_return_the_newest_bytes_before_and_after_sealing(
         steps in prop::collection::vec(step(), 1..40),
-        window in (0u64..2 * BLOCK_RANGE_BYTES, 1u64..200_000),
+        window in (0u64..2 * CHUNK_SPAN_BYTES, 1u64..200_000),
     ) {
         let mut buffer = WriteBuffer::default();
         let mut model = Model::default();
@@ -71,7 +71,7 @@ proptest! {
                 Step::Write { offset, length, byte } => {
                     let data: Vec<u8> = (0..*length).map(|at| byte.wrapping_add((at * 31 + number) as u8)).collect();
                     for pack in buffer.write(*offset, Bytes::from(data.clone())) {
-                        prop_assert_eq!(pack.payload.len() as u64, BLOCK_RANGE_BYTES);
+                        prop_assert_eq!(pack.payload.len() as u64, CHUNK_SPAN_BYTES);
                         prop_assert_eq!(pack.ranges.len(), 1);
                     }
                     model.write(*offset, &data);
@@ -79,7 +79,7 @@ proptest! {
                 Step::Seal => {
                     let bytes = buffer.active_bytes;
                     let packs = buffer.seal_all();
-                    prop_assert_eq!(packs.len() as u64, bytes.div_ceil(BLOCK_RANGE_BYTES), "as few as possible");
+                    prop_assert_eq!(packs.len() as u64, bytes.div_ceil(CHUNK_SPAN_BYTES), "as few as possible");
                 }
                 Step::Commit => {
                     buffer.seal_all();
@@ -110,7 +110,7 @@ proptest! {
             }
             let active: u64 = buffer.active.values().map(|bytes| bytes.len() as u64).sum();
             prop_assert_eq!(active, buffer.active_bytes);
-            prop_assert_eq!(buffer.block_ranges.values().sum::<u64>(), active);
+            prop_assert_eq!(buffer.chunk_spans.values().sum::<u64>(), active);
         }
         // The dirty bytes, overlaid on the committed ones, must match the model both in the window and at the
         // end.
@@ -142,8 +142,8 @@ fn sequential_writes_merge_and_seal() {
     }
     let full = buffer.write(255 * 4096, Bytes::from(vec![255u8; 8192]));
     assert_eq!(full.len(), 1);
-    assert_eq!(full[0].ranges, vec![whole_range(0, BLOCK_RANGE_BYTES)]);
-    assert_eq!(buffer.active_bytes, 4096, "the rest begins the next block range");
+    assert_eq!(full[0].ranges, vec![whole_range(0, CHUNK_SPAN_BYTES)]);
+    assert_eq!(buffer.active_bytes, 4096, "the rest begins the next chunk span");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use quorumfs_api::backups::{BackupFinish, CORRUPT_GENERATIONS};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_runtime::atomic_file::{self, PRIVATE};
 
-use super::contact;
+use super::connection;
 use super::local::{LocalJob, Store};
 use crate::description::time_of;
 use crate::local::create_private_dirs;
@@ -61,7 +61,7 @@ impl Corruption {
 
     /// Raises or ends the cluster's alarm, and keeps any other error of the job.
     pub fn announce(&self, job: &mut LocalJob) -> anyhow::Result<()> {
-        let (node, contact) = contact::connect(job)?;
+        let (node, contact) = connection::connect(job)?;
         let is_corrupt = !self.generations()?.is_empty();
         if is_corrupt == contact.job.is_corrupt() {
             return Ok(());
@@ -82,6 +82,6 @@ impl Corruption {
             stored: false,
             error: Some(error),
         };
-        contact::change(job, &node, "finish", &report).map(drop)
+        connection::change(job, &node, "finish", &report).map(drop)
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use quorumfs_api::access::{NewToken, RESTORE_TOKEN_DAYS, RESTORE_TOKEN_NAME, Scope, TokenRequest};
 use quorumfs_api::snapshots::{CreatedSnapshot, NewSnapshot};
 use quorumfs_api::transfer::PresentSettings;
-use quorumfs_api_client::contact::random_text;
+use quorumfs_api_client::node_search::random_text;
 use quorumfs_api_client::files::ATTACHMENTS;
 use quorumfs_api_client::{Node, decode};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};

@@ -12,7 +12,7 @@ use itertools::Itertools as _;
 use nix::unistd::{AccessFlags, access};
 use quorumfs_api::backups::BackupContact;
 use quorumfs_api::snapshots::SnapshotView;
-use quorumfs_api_client::contact::random_text;
+use quorumfs_api_client::node_search::random_text;
 use quorumfs_api_client::{Node, encoded};
 use quorumfs_backup::job::invitation::JobInvitation;
 use quorumfs_backup::job::local::{LocalJob, Store};
@@ -49,7 +49,7 @@ pub fn run(store: &Store, wanted: &InitJobArgs, addresses: &[String], json: bool
     // The advertised addresses may be outdated, or unreachable without a tunnel.
     let given = addresses.iter().filter(|address| !address.is_empty());
     job.access.addresses = given.chain(&job.access.addresses).unique().cloned().collect();
-    let (node, contact) = contact::connect(&mut job)?;
+    let (node, contact) = connection::connect(&mut job)?;
     ensure!(
         job.filesystem.is_empty() || job.filesystem == contact.filesystem || options.accept_other_filesystem,
         "this machine's job '{name}' backs up another filesystem; give the new job another name, or {CONSENT}"

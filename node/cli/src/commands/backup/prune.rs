@@ -36,7 +36,7 @@ pub fn run(store: &Store, wanted: &PruneArgs, json: bool) -> anyhow::Result<Exit
     } else {
         let corruption = Corruption::of(store, &job);
         let was_corrupt = !corruption.generations()?.is_empty();
-        let needed = contact::connect(&mut job).map(|(_, contact)| contact.needed_generations);
+        let needed = connection::connect(&mut job).map(|(_, contact)| contact.needed_generations);
         let needed = needed.inspect_err(|error| {
             say_aside!("cannot ask the cluster whether an unfinished restore needs a generation: {error:#}");
         });

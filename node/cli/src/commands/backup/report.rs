@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use bytesize::ByteSize;
 use quorumfs_api::backups::BackupJobView;
 use quorumfs_api_client::{Connection, Node};
-use quorumfs_backup::job::contact::{self, knows_cluster};
+use quorumfs_backup::job::connection::{self, knows_cluster};
 use quorumfs_backup::job::corruption::Corruption;
 use quorumfs_backup::job::local::{LocalJob, Store};
 use quorumfs_backup::job::marker::{Marker, locate};
@@ -71,7 +71,7 @@ pub fn jobs(connection: &Connection, store: &Store, json: bool) -> anyhow::Resul
         jobs = Node::of(connection)?.get("/backups")?;
     }
     for mut job in own {
-        match contact::connect(&mut job) {
+        match connection::connect(&mut job) {
             Ok((_, contact)) if jobs.iter().any(|known| known.created == contact.job.created) => {}
             Ok((_, contact)) => jobs.push(contact.job),
             Err(error) => {
@@ -236,8 +236,8 @@ pub fn verify(
         } else {
             "finish"
         };
-        let told = contact::connect(&mut job)
-            .and_then(|(node, _)| contact::change(&mut job, &node, action, &json!({"error": summary})))
+        let told = connection::connect(&mut job)
+            .and_then(|(node, _)| connection::change(&mut job, &node, action, &json!({"error": summary})))
             .and_then(|_| corruption.announce(&mut job));
         if let Err(error) = told {
             say_aside!("the cluster has not recorded this result: {error:#}");

@@ -15,10 +15,10 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use percent_encoding::percent_decode_str;
 use quorumfs_api::backups::{BackupBegin, BackupContact, BackupFinish, BackupJobView};
-use quorumfs_api_client::contact::random_text;
+use quorumfs_api_client::node_search::random_text;
 use quorumfs_api_client::files::ATTACHMENTS;
 use quorumfs_api_client::{Node, decode};
-use quorumfs_backup::job::contact;
+use quorumfs_backup::job::connection;
 use quorumfs_backup::job::corruption::Corruption;
 use quorumfs_backup::job::local::{LocalJob, Running, Store};
 use quorumfs_backup::job::marker::{self, CONSENT, Marker};
@@ -56,7 +56,7 @@ pub fn run(store: &Store, wanted: &RunJobArgs, json: bool) -> anyhow::Result<Exi
     let mut job = store.get(&wanted.name)?;
     let began_s = Timestamp::now().as_second();
     // Even an idle check makes contact, so that it notices new nodes before the old ones are gone.
-    let connected = contact::connect(&mut job);
+    let connected = connection::connect(&mut job);
     store.save(&job)?;
     if wanted.if_due && !job.schedule.is_due(began_s, &TimeZone::system()) {
         if let Ok((_, contact)) = &connected {
@@ -110,7 +110,7 @@ impl Run<'_> {
             contact_secret: self.job.next_contact_secret.clone(),
             mount: mounts,
         };
-        let begun: BackupJobView = decode(&contact::change(&mut self.job, &self.node, "begin", &request)?)?;
+        let begun: BackupJobView = decode(&connection::change(&mut self.job, &self.node, "begin", &request)?)?;
         self.id = Some(request.run);
         (self.job.contact_secret, self.job.next_contact_secret) = (request.contact_secret, random_text());
         self.store.save(&self.job)?;
@@ -128,7 +128,7 @@ impl Run<'_> {
             stored,
             error,
         };
-        contact::change(&mut self.job, &self.node, "finish", &report)
+        connection::change(&mut self.job, &self.node, "finish", &report)
             .context("the backup was made, but the cluster does not know that")?;
         self.id = None;
         (self.job.schedule.stored_s, self.job.schedule.failed_s) = (Some(self.began_s), None);
@@ -141,7 +141,7 @@ impl Run<'_> {
             stored: false,
             error: Some(format!("{error:#}")),
         };
-        let reported = contact::change(&mut self.job, &self.node, "finish", &report);
+        let reported = connection::change(&mut self.job, &self.node, "finish", &report);
         if self.id.is_some() {
             self.job.schedule.failed_s = Some(Timestamp::now().as_second());
         }
@@ -191,7 +191,7 @@ impl Run<'_> {
             .map(|first| format!("skipped {}, such as {first}", files(outcome.skipped)));
         self.finish(true, skipped)?;
         // A restore may have begun during this run.
-        match contact::connect(&mut self.job) {
+        match connection::connect(&mut self.job) {
             Ok((_, contact)) => pruned.extend(prune(&contact)?),
             Err(error) => say_aside!("the backup is complete, but the next run has to prune: {error:#}"),
         }
@@ -219,7 +219,7 @@ impl Run<'_> {
         let mut received = destination.receive(&self.node, pull);
         for _ in 1..NODES_MAX {
             let Err(error) = &received else { break };
-            match contact::connect(&mut self.job) {
+            match connection::connect(&mut self.job) {
                 Ok((node, _)) if node.addresses() != self.node.addresses() => self.node = node,
                 _ => break,
             }
@@ -272,7 +272,7 @@ impl Run<'_> {
         drop(mount);
         ensure!(status.success(), "{program} failed ({status})");
         // Programs take files that vanish for files that a user has deleted.
-        (self.node, self.contact) = contact::connect(&mut self.job)?;
+        (self.node, self.contact) = connection::connect(&mut self.job)?;
         ensure!(
             self.contact.job.pending == Some(snapshot),
             "the snapshot was deleted while {program} was reading it"

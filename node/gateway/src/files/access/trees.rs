@@ -4,7 +4,7 @@
 //! Invariant: a tree that is being replaced loses nothing until its replacement has its name, and is not
 //! replaced unless the user may remove all of it.
 
-use quorumfs_proto::command::{Condition, Held, RenameMode, Target};
+use quorumfs_proto::command::{Condition, OpenBySender, RenameMode, Target};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Operation};
 
 use super::{Access, if_present, unless_outdated};
@@ -63,7 +63,7 @@ impl Access {
                         to_parent: parent,
                         to_name: aside.clone(),
                         mode: RenameMode::NoReplace,
-                        held: Held::Open,
+                        held: OpenBySender::Yes,
                     },
                     false => Operation::RemoveDirectory { parent, name },
                 };
@@ -149,7 +149,7 @@ impl Access {
                     continue;
                 }
             };
-            let (parent, held) = (Target::Inode(directory.inode), Held::Open);
+            let (parent, held) = (Target::Inode(directory.inode), OpenBySender::Yes);
             let mut after = (directory.size > 0).then_some(0);
             while let Some(cookie) = after {
                 let page = match if_present(self.page(directory.inode, cookie, None).await) {

@@ -13,7 +13,7 @@ use quorumfs_api::access::{CredentialView, MountState, MountView, RESTORE_TOKEN_
 use quorumfs_api::identities::CertificateView;
 use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, named_after};
 use quorumfs_api::time::rfc3339;
-use quorumfs_metadata::machines::{Fence, Held, Use};
+use quorumfs_metadata::machines::{Fence, CredentialId, Use};
 use quorumfs_node_cluster::replication::report::host_of;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_shared::node::Node;
@@ -25,7 +25,7 @@ use crate::admin::{blocking, certificates, mounts, parts, refusal, token_views};
 
 /// A credential that exists.
 struct Credential {
-    held: Held,
+    held: CredentialId,
     view: CredentialView,
     role: &'static str,
     /// The name that it gives to its first user.
@@ -37,7 +37,7 @@ struct Credential {
 }
 
 impl Credential {
-    fn new(held: Held, kind: &str, id: &str, name: &str, role: &'static str) -> Credential {
+    fn new(held: CredentialId, kind: &str, id: &str, name: &str, role: &'static str) -> Credential {
         Credential {
             held,
             view: CredentialView {
@@ -72,7 +72,7 @@ impl Credential {
             name: guess.clone().filter(|_| !is_volume),
             guess,
             ..Credential::new(
-                Held::Token(parse_token_id(&token.id)?),
+                CredentialId::Token(parse_token_id(&token.id)?),
                 "token",
                 &token.id,
                 &token.name,
@@ -91,7 +91,7 @@ impl Credential {
             Some("admin") => "administrator",
             _ => "mount",
         };
-        let held = Held::key(&hex::decode(&found.key).ok()?.try_into().ok()?);
+        let held = CredentialId::key(&hex::decode(&found.key).ok()?.try_into().ok()?);
         // Members may share a certificate, and are named by their addresses.
         let name = found.slot.is_none().then(|| found.name.clone());
         Some(Credential {
@@ -105,7 +105,7 @@ impl Credential {
 /// Everything that says something about machines.
 pub(super) struct Inventory {
     credentials: Vec<Credential>,
-    uses: BTreeMap<Held, Vec<Use>>,
+    uses: BTreeMap<CredentialId, Vec<Use>>,
     fences: Vec<(MachineId, Fence)>,
     pub(super) mounts: Vec<MountView>,
     now: Timestamp,
@@ -143,11 +143,11 @@ impl Inventory {
                 name: Some(host.clone()),
                 guess: Some(host.clone()),
                 contact: Some(before(now, silence.as_secs())),
-                ..Credential::new(Held::Node(member.id), "node", &slot, &host, "node")
+                ..Credential::new(CredentialId::Node(member.id), "node", &slot, &host, "node")
             });
             // A node reports its `admin-token` when it starts, so the newest is the one that works.
             let own =
-                uses.range(Held::AdminToken(member.id.slot, 0)..=Held::AdminToken(member.id.slot, u64::MAX));
+                uses.range(CredentialId::AdminToken(member.id.slot, 0)..=CredentialId::AdminToken(member.id.slot, u64::MAX));
             let newest = own.max_by_key(|(_, uses)| uses.first().map(|first| first.first));
             credentials.extend(
                 newest.map(|(held, _)| Credential::new(*held, "admin-token", &slot, &host, "administrator")),
@@ -156,7 +156,7 @@ impl Inventory {
         credentials.extend(certificates.iter().filter_map(Credential::of_certificate));
         credentials.extend(
             authority.map(|ca| {
-                Credential::new(Held::key(&ca), "authority", &hex::encode(ca), "", "administrator")
+                Credential::new(CredentialId::key(&ca), "authority", &hex::encode(ca), "", "administrator")
             }),
         );
         credentials.extend(tokens.iter().filter_map(Credential::of_token));
@@ -178,7 +178,7 @@ impl Inventory {
             all_uses.extend(uses.iter().map(|one| (Some(credential), one, uses[0].machine.id)));
         }
         all_uses.extend(
-            self.uses_of(Held::Nothing)
+            self.uses_of(CredentialId::Nothing)
                 .iter()
                 .map(|one| (None, one, one.machine.id)),
         );
@@ -263,14 +263,14 @@ impl Inventory {
         list.0
     }
 
-    fn uses_of(&self, held: Held) -> &[Use] {
+    fn uses_of(&self, held: CredentialId) -> &[Use] {
         self.uses.get(&held).map_or(&[], Vec::as_slice)
     }
 }
 
 /// Gives the uses of a machine that has taken the key of another back to its own ID. It shows by keeping its
 /// host name and a credential, while the new ID began under another host name.
-fn without_false_claims(mut uses: BTreeMap<Held, Vec<Use>>) -> BTreeMap<Held, Vec<Use>> {
+fn without_false_claims(mut uses: BTreeMap<CredentialId, Vec<Use>>) -> BTreeMap<CredentialId, Vec<Use>> {
     let mut by_age = Vec::from_iter(uses.values().flatten());
     by_age.sort_by_key(|one| Reverse(one.first));
     let first_hosts = BTreeMap::from_iter(by_age.iter().map(|one| (one.machine.id, &one.machine.host)));

@@ -11,7 +11,7 @@
 //! Invariant: every non-empty directory without a name is in `Reclaimable`, unless it is detached and its
 //! session still holds it.
 
-use quorumfs_proto::command::{Held, Target};
+use quorumfs_proto::command::{OpenBySender, Target};
 use quorumfs_proto::key_listing::UPLOADS_DIRECTORY;
 use quorumfs_proto::rules::Rows as _;
 use quorumfs_proto::rules::names::{directory, drop_link, remove_entry};
@@ -59,7 +59,7 @@ pub(crate) fn remove_tree(
 
 /// Drops one link to the entry's inode, and returns whether it was the last.
 fn drop_tree(transaction: &mut Transaction, entry: &DirentRecord) -> Result<bool, Failure> {
-    let last = drop_link(transaction, *entry, Held::Open)?;
+    let last = drop_link(transaction, *entry, OpenBySender::Yes)?;
     if entry.kind == FileKind::Directory && transaction.inode(entry.inode)?.attributes.size > 0 {
         transaction.writer.put_reclaimable(entry.inode);
         keep_in_recount(transaction, entry.inode)?;

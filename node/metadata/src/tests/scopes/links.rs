@@ -25,7 +25,7 @@ fn check_rights(steps: &[(u8, usize, usize)]) {
         let id = second as u64 % 3;
         match step {
             0 | 1 => drop(node.operate(link(files[first % 2], to))),
-            2 => drop(node.operate(unlink(from.0, from.1, Held::NotOpen))),
+            2 => drop(node.operate(unlink(from.0, from.1, OpenBySender::No))),
             3 | 4 => drop(node.operate(rename(from, to))),
             5 => drop(node.operate(rename(
                 (node.attributes(nested).parent, "nested"),
@@ -76,12 +76,12 @@ fn a_shared_file_is_read_only() {
     }
     ask(&node, Query::lookup(b, name("shared"))).unwrap();
     run(&mut node, rename((b, "shared"), (b, "mine"))).unwrap();
-    let both = Command::of(vec![unlink(b, "mine", Held::Open), truncate(file, 1)]);
+    let both = Command::of(vec![unlink(b, "mine", OpenBySender::Yes), truncate(file, 1)]);
     assert_eq!(node.call(2, both).0, Err(FsError::NotPermitted));
 
     // The file moves to a quota that is full.
     node.operate(set_quota(a, limits(None, Some(0)))).unwrap();
-    run(&mut node, unlink(b, "mine", Held::Open)).unwrap();
+    run(&mut node, unlink(b, "mine", OpenBySender::Yes)).unwrap();
     assert_eq!(ask(&node, Query::attributes(file)), Err(FsError::Stale));
     node.call(3, Command::single(truncate(file, 1))).0.unwrap();
     for token in [2, 3] {
@@ -109,7 +109,7 @@ fn an_upgrade_finds_older_links() {
     });
     node.operate(link(removed, (ROOT, "third"))).unwrap();
     mount(&mut node, 2, writable(a));
-    run(&mut node, unlink(a, "removed", Held::Open)).unwrap();
+    run(&mut node, unlink(a, "removed", OpenBySender::Yes)).unwrap();
     let errors = |node: &mut Node| [kept, removed].map(|file| run(node, truncate(file, 1)).err());
     assert_eq!(errors(&mut node), [None, None]);
     node.apply(LogBody::RaiseFeatureLevel {

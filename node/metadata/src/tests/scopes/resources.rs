@@ -151,7 +151,7 @@ fn late_sessions_keep_only_their_files() {
     let before = node.index;
     node.apply(LogBody::Audit);
     for parent in [a, b] {
-        node.operate(unlink(parent, "f", Held::NotOpen)).unwrap();
+        node.operate(unlink(parent, "f", OpenBySender::No)).unwrap();
     }
     assert!(
         node.view()

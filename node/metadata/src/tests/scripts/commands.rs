@@ -73,7 +73,7 @@ impl<'a> Reader<'a> {
                 }
             }
             "unlink" => {
-                let ((parent, name), held) = (self.place()?, Held::NotOpen);
+                let ((parent, name), held) = (self.place()?, OpenBySender::No);
                 Operation::Unlink { parent, name, held }
             }
             "rmdir" => {
@@ -170,7 +170,7 @@ impl<'a> Reader<'a> {
             to_parent,
             to_name,
             mode: self.choice(RenameMode::Replace, &modes),
-            held: Held::NotOpen,
+            held: OpenBySender::No,
         })
     }
 

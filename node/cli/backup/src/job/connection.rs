@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use quorumfs_api::backups::BackupContact;
-use quorumfs_api_client::{Connection, Identity, Node, contact, decode, error_code, json_of};
+use quorumfs_api_client::{Connection, Identity, Node, node_search, decode, error_code, json_of};
 use quorumfs_local::settings::Settings;
 use reqwest::Method;
 use serde::Serialize;
@@ -31,9 +31,9 @@ pub fn connect(job: &mut LocalJob) -> anyhow::Result<(Node, BackupContact)> {
     let identity = Identity::of_token(access.token.clone(), access.certificates.clone());
     let nodes = Node::new(&access.addresses, &identity, false)?;
     let secrets = [job.contact_secret.as_str(), &job.next_contact_secret];
-    let (node, found) = contact::reach(&nodes, &secrets, |node| query(node, &access.name))
+    let (node, found) = node_search::reach(&nodes, &secrets, |node| query(node, &access.name))
         .map_err(|problems| anyhow!("cannot reach the backup job '{}': {problems}", access.name))?;
-    access.addresses = contact::next_addresses(&node, found.http_addresses.clone());
+    access.addresses = node_search::next_addresses(&node, found.http_addresses.clone());
     if access.certificates.is_some() && found.certificates.is_some() {
         access.certificates.clone_from(&found.certificates);
     }

@@ -1,10 +1,10 @@
-//! Gathers the data of a *block range*, an aligned MiB of a file, that is scattered over many chunks.
+//! Gathers the data of a *chunk span*, an aligned MiB of a file, that is scattered over many chunks.
 //!
-//! After random writes, a block range has a few blocks in each of up to hundreds of chunks. A sequential
+//! After random writes, a chunk span has a few blocks in each of up to hundreds of chunks. A sequential
 //! reader that fetched these chunks whole would mostly get overwritten data, or data that is evicted before
 //! it is needed. So only the used parts are fetched.
 //!
-//! Invariant: a gathered block range serves only readers whose extents equal its own, so it is never stale.
+//! Invariant: a gathered chunk span serves only readers whose extents equal its own, so it is never stale.
 //! This module does no I/O.
 
 use std::ops::Range;
@@ -15,15 +15,15 @@ use quorumfs_proto::Extent;
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 
 /// The alignment of full chunks in a file.
-pub const BLOCK_RANGE_BYTES: u64 = CHUNK_BYTES_MAX as u64;
+pub const CHUNK_SPAN_BYTES: u64 = CHUNK_BYTES_MAX as u64;
 
-/// A block range is scattered if its chunks contain more than this many bytes that its extents do not use.
-const WASTED_BYTES_MAX: u64 = BLOCK_RANGE_BYTES / 4;
+/// A chunk span is scattered if its chunks contain more than this many bytes that its extents do not use.
+const WASTED_BYTES_MAX: u64 = CHUNK_SPAN_BYTES / 4;
 
-/// Returns the block ranges that overlap `range`.
-pub fn block_ranges(range: &Range<u64>) -> impl Iterator<Item = Range<u64>> + use<> {
-    (range.start / BLOCK_RANGE_BYTES..range.end.div_ceil(BLOCK_RANGE_BYTES))
-        .map(|number| number * BLOCK_RANGE_BYTES..(number + 1) * BLOCK_RANGE_BYTES)
+/// Returns the chunk spans that overlap `range`.
+pub fn chunk_spans(range: &Range<u64>) -> impl Iterator<Item = Range<u64>> + use<> {
+    (range.start / CHUNK_SPAN_BYTES..range.end.div_ceil(CHUNK_SPAN_BYTES))
+        .map(|number| number * CHUNK_SPAN_BYTES..(number + 1) * CHUNK_SPAN_BYTES)
 }
 
 /// Whether it is wasteful to fetch whole chunks for a range. `extents` pairs each extent of the range with
@@ -51,7 +51,7 @@ pub fn dense_chunk_bytes(extents: &[Extent], is_whole_file: bool) -> Option<u64>
         total += if is_whole_file {
             u64::from(last.offset + last.length)
         } else {
-            BLOCK_RANGE_BYTES
+            CHUNK_SPAN_BYTES
         };
     }
     (3 * used >= 2 * spanned).then_some(total)
