@@ -30,8 +30,8 @@ mod space;
 mod text;
 
 pub use arguments::{
-    AttributeChanges, FileRange, OpenBySender, IfExists, NewInode, NewKind, Predecessor, Privileges, RenameMode,
-    SetTime, XattrMode,
+    AttributeChanges, FileRange, IfExists, NewInode, NewKind, OpenBySender, Predecessor, Privileges,
+    RenameMode, SetTime, XattrMode,
 };
 pub use conditions::{Condition, SeenInode, SeenState};
 pub use signature::{ContentUse, NameUse, Signature};

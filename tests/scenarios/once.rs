@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use quorumfs_proto::call::{ClientResponse, Mutation};
-use quorumfs_proto::command::{Command, OpenBySender, IfExists, NewKind, Operation, Privileges, RenameMode, Target};
+use quorumfs_proto::command::{
+    Command, IfExists, NewKind, OpenBySender, Operation, Privileges, RenameMode, Target,
+};
 use quorumfs_proto::{
     ChunkBody, ChunkId, Extent, FsError, InodeNumber, Name, NewChunk, OperationResult, Query, Reply, Sha256,
 };

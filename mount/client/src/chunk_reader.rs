@@ -22,6 +22,7 @@
 //! read individually with [`ChunkReader::get`].
 
 use std::collections::HashMap;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -626,7 +627,7 @@ impl NodeReader {
         let sent_at = Instant::now();
         let parts = request.parts.len();
         self.health.lock().in_flight += 1;
-        let in_flight = scopeguard::guard(&self.health, |health| health.lock().in_flight -= 1);
+        let in_flight = DropGuard::new(&self.health, |health| health.lock().in_flight -= 1);
         let transfer = self.meter.begin(request.bytes() as usize);
         let number = self.asked.fetch_add(1, Ordering::Relaxed) + 1;
         let result = tokio::select! {

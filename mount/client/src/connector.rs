@@ -7,6 +7,7 @@
 //! This module does not know the messages on a connection.
 
 use std::collections::VecDeque;
+use std::mem::DropGuard;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -174,7 +175,7 @@ impl Connector {
                         retired.add(stream);
                     }
                 };
-                let socket = |stream| Pin::new(scopeguard::guard(stream, retire));
+                let socket = |stream| Pin::new(DropGuard::new(stream, retire));
                 let stream = Watched::wrapping(stream, socket, SILENCE_MAX, arrivals);
                 let stream = match purpose {
                     Purpose::Calls => stream.without_shutdown(),

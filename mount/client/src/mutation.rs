@@ -10,6 +10,7 @@
 //! - A mutation with an unknown outcome is never sent under another session. One that the cluster reports as
 //!   never decided may be, because its session has ended in the log and any delayed duplicate is rejected.
 
+use std::mem::DropGuard;
 use std::sync::{Arc, OnceLock};
 
 use futures::future::try_join_all;
@@ -18,7 +19,6 @@ use quorumfs_proto::{
     ChunkId, ClientRequest, ClientResponse, Command, FsError, Operation, OperationResult, Outcome, Refusal,
     RequestId, SessionSecret, codec,
 };
-use scopeguard::ScopeGuard;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -105,11 +105,11 @@ impl Mutator {
             let work = self
                 .clone()
                 .settle(epoch, lane, command.clone(), stored.to_vec(), given_up.clone());
-            let mut work = scopeguard::guard(Box::pin(work.instrument(span)), |work| {
+            let mut work = DropGuard::new(Box::pin(work.instrument(span)), |work| {
                 self.abandon(work, &given_up)
             });
             let settled = work.as_mut().await;
-            drop(ScopeGuard::into_inner(work));
+            drop(DropGuard::dismiss(work));
             match settled {
                 Settled::Decided(verdict) => return verdict,
                 Settled::NotApplied => {}
@@ -177,7 +177,7 @@ impl Mutator {
     fn abandon(&self, work: impl Future + Send + 'static, given_up: &CancellationToken) {
         // Counted before the drop returns, so that a later mutation of the caller waits for this one.
         self.abandoned.send_modify(|count| *count += 1);
-        let counted = scopeguard::guard(self.abandoned.clone(), |abandoned| {
+        let counted = DropGuard::new(self.abandoned.clone(), |abandoned| {
             abandoned.send_modify(|count| *count -= 1)
         });
         given_up.cancel();

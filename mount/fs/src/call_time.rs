@@ -5,6 +5,7 @@
 //! call depends on is unfinished. During that time the progress of any put counts, because all puts of a
 //! mount queue for the same links.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -28,7 +29,7 @@ impl Uploads {
     /// Counts an unfinished put until the returned guard is dropped.
     pub(crate) fn begin(&self) -> impl Drop + Send + use<> {
         self.0.lock().unfinished += 1;
-        scopeguard::guard(self.clone(), |uploads| {
+        DropGuard::new(self.clone(), |uploads| {
             let mut state = uploads.0.lock();
             state.unfinished -= 1;
             state.ended_at = Some(Instant::now());

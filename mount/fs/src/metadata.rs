@@ -14,6 +14,7 @@ pub(crate) mod quota;
 pub(crate) mod reclaim;
 pub(crate) mod snapshots;
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
@@ -145,7 +146,7 @@ impl<C: Cluster> Metadata<C> {
             if !self.mount.leases.lock().view.begin_listing(lease, *inode, *after) {
                 *bytes_max = page_bytes;
             }
-            _listing = Some(scopeguard::guard(*inode, |inode| {
+            _listing = Some(DropGuard::new(*inode, |inode| {
                 self.mount.leases.lock().view.end_listing(inode)
             }));
         }

@@ -16,6 +16,7 @@ mod round;
 mod walk;
 
 use std::collections::HashSet;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -34,8 +35,8 @@ use tokio::sync::Notify;
 use self::round::{PAGE_BYTES, Round, Selection, head_of};
 pub(crate) use self::walk::Kind;
 use self::walk::{Places, RECORDS_MAX, Walk};
-use crate::caches::chunk_span::parts_of;
 use crate::caches::chunk_cache::SMALL_FILE_BYTES_MAX;
+use crate::caches::chunk_span::parts_of;
 use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::handles::OpenFile;
 use crate::mount::Mount;
@@ -431,7 +432,7 @@ impl<C: Cluster> Prefetcher<C> {
 
     async fn run(self: Arc<Self>, first: Round) {
         // Otherwise a panic would leave the round in flight, and no other would ever start.
-        let reset = scopeguard::guard((), |()| {
+        let reset = DropGuard::new((), |()| {
             let state = &mut *self.state.lock();
             state.is_running = false;
             state.in_flight.clear();
@@ -456,7 +457,7 @@ impl<C: Cluster> Prefetcher<C> {
             next = self.next_round(state);
             self.arrived.notify_waiters();
         }
-        scopeguard::ScopeGuard::into_inner(reset);
+        DropGuard::dismiss(reset);
     }
 
     /// Returns the number of bytes that have arrived.

@@ -429,8 +429,7 @@ impl<C: Cluster> Reads<C> {
     ) -> Result<Bytes, FsError> {
         let RangeView { range, dirty, .. } = view;
         let reads = Vec::from_iter(
-            chunk_spans(range)
-                .map(|chunk_span| self.read_chunk_span(open_inode, view, chunk_span, method)),
+            chunk_spans(range).map(|chunk_span| self.read_chunk_span(open_inode, view, chunk_span, method)),
         );
         let mut fetched = Vec::from_iter(try_join_all(reads).await?.into_iter().flatten());
         let length = (range.end - range.start) as usize;

@@ -14,6 +14,7 @@
 //! A clock may be wrong from the start, and a node may become leader before its first probe round. Its first
 //! timestamps therefore wait briefly for a comparison with a majority ([`CommandClock::stamp`]).
 
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -169,7 +170,7 @@ impl CommandClock {
         let is_nearer = wall.seconds.abs_diff(observed_s) < (self.applied)().seconds.abs_diff(observed_s);
         (is_confirmed && is_nearer && self.is_far_ahead_of_wall_clock()).then(|| {
             self.is_returning.store(true, Ordering::Relaxed);
-            scopeguard::guard((), |()| self.is_returning.store(false, Ordering::Relaxed))
+            DropGuard::new((), |()| self.is_returning.store(false, Ordering::Relaxed))
         })
     }
 

@@ -6,6 +6,7 @@
 use std::convert::Infallible;
 use std::fmt::{self, Debug};
 use std::io;
+use std::mem::DropGuard;
 use std::ops::{Bound, Range, RangeBounds};
 use std::os::unix::fs::FileExt;
 use std::panic::AssertUnwindSafe;
@@ -496,7 +497,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let start = Instant::now();
         let is_waiting = &self.0.shared.counters.vote_waits;
         is_waiting.store(true, Ordering::Relaxed);
-        scopeguard::defer! { is_waiting.store(false, Ordering::Relaxed); }
+        let _waiting = DropGuard::new((), |()| is_waiting.store(false, Ordering::Relaxed));
         self.queue(0, Operation::Vote { vote, flushed }, |memory, _| {
             memory.vote = Some(vote);
             Ok(())

@@ -1,5 +1,6 @@
 //! The receiving side of [`network`](super::network): handles the Raft requests of the peer service.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -200,7 +201,7 @@ impl Consensus {
                 "receiving the metadata, because the leader's log lacks entries that this node needs"
             );
             let began = Instant::now();
-            scopeguard::defer! { *self.0.receipt.lock() = None; }
+            let _receiving = DropGuard::new((), |()| *self.0.receipt.lock() = None);
             let received = receive_rows(&mut incoming, self.0.metadata.clone(), &self.0.receipt).await;
             if let Err(ReceiveError::Storage(StorageFault::NoSpace { .. })) = received {
                 refusals.note();

@@ -11,6 +11,7 @@
 //!   while.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -139,7 +140,7 @@ impl Pace {
             let metrics = metrics.borrow_watched();
             (metrics.last_applied.map(|id| id.index), metrics.last_log_index)
         };
-        scopeguard::defer! { self.update(|follower| follower.is_paused = false); }
+        let _paused = DropGuard::new((), |()| self.update(|follower| follower.is_paused = false));
         let began = Instant::now();
         while began.elapsed() < BATCH_TIME && self.followers.try_pause(self.leader, self.node, voters) {
             let (applied_before, _) = progress();

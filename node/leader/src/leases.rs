@@ -19,6 +19,7 @@ mod late_removals;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
+use std::mem::DropGuard;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -564,7 +565,7 @@ impl Leases {
     /// dropped, that space is not granted as a write-lease allowance.
     pub fn claim(&self, quotas: Vec<InodeNumber>, growth: Allowance) -> impl Drop + Send + use<'_> {
         self.state.lock().table.begin_claim(&quotas, growth);
-        scopeguard::guard(quotas, move |quotas| {
+        DropGuard::new(quotas, move |quotas| {
             self.state.lock().table.end_claim(&quotas, growth)
         })
     }

@@ -9,6 +9,7 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::mem::DropGuard;
 
 use parking_lot::Mutex;
 use quorumfs_proto::{InodeNumber, Name};
@@ -42,7 +43,7 @@ impl NamesInUse {
             // Subscribe before trying, so that no release is missed.
             let released = self.released.notified();
             if self.try_take(&names, alone) {
-                return scopeguard::guard(names, |names| self.release(names));
+                return DropGuard::new(names, |names| self.release(names));
             }
             released.await;
         }

@@ -9,6 +9,7 @@
 //! - Nothing here deletes a file on a disk, so a forgotten disk can be added again with its chunks.
 
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -359,7 +360,7 @@ impl DiskManager {
             }
             usage.opening.insert(path.clone(), attempt.clone());
         }
-        scopeguard::defer! { self.disks.end_opening(&path); }
+        let _opening = DropGuard::new((), |()| self.disks.end_opening(&path));
         let manager = self.clone();
         let at = path.clone();
         let running = attempt.clone();
@@ -374,7 +375,7 @@ impl DiskManager {
             result
         });
         let measuring = quorumfs_runtime::spawn(self.clone().follow_space(path.clone()));
-        scopeguard::defer! { measuring.abort(); }
+        let _measuring = DropGuard::new((), |()| measuring.abort());
         let mut silence = Silence::default();
         while silence.tick(true, attempt.steps.load(Ordering::Relaxed)) <= OPEN_SILENCE_S {
             if let Ok(result) = timeout(TICK, &mut opening).await {

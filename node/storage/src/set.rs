@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::mem::DropGuard;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -400,7 +401,9 @@ impl Disks {
     async fn put_within(&self, room_bytes: u64, chunk: Chunk) -> Result<(), ContentError> {
         let bytes = u64::from(chunk.length());
         let claimed_bytes = self.claimed_bytes.fetch_add(bytes, Ordering::Relaxed);
-        scopeguard::defer! { self.claimed_bytes.fetch_sub(bytes, Ordering::Relaxed); }
+        let _claimed = DropGuard::new((), |()| {
+            _ = self.claimed_bytes.fetch_sub(bytes, Ordering::Relaxed)
+        });
         if claimed_bytes + bytes > room_bytes {
             return Err(ContentError::NoSpace);
         }

@@ -7,6 +7,7 @@
 //!   stops the node.
 
 use std::io::ErrorKind;
+use std::mem::DropGuard;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -45,7 +46,7 @@ pub(super) struct Operations {
 impl Operations {
     pub fn count<T>(&self, operation: impl FnOnce() -> T) -> T {
         self.begun.fetch_add(1, Ordering::SeqCst);
-        scopeguard::defer! { self.ended.fetch_add(1, Ordering::SeqCst); }
+        let _counted = DropGuard::new((), |()| _ = self.ended.fetch_add(1, Ordering::SeqCst));
         operation()
     }
 

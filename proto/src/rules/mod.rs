@@ -14,7 +14,7 @@ pub mod names;
 mod rename;
 pub mod xattrs;
 
-use crate::command::{OpenBySender, NewInode, Target};
+use crate::command::{NewInode, OpenBySender, Target};
 use crate::{
     Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Timestamp, XattrName,
 };

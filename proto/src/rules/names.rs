@@ -7,7 +7,7 @@
 //! - A directory's `size` is the number of its entries.
 //! - The `parent` pointers of directories lead to the root.
 
-use crate::command::{OpenBySender, IfExists, NewInode, NewKind, Target};
+use crate::command::{IfExists, NewInode, NewKind, OpenBySender, Target};
 use crate::limits::LINKS_MAX;
 use crate::{Attributes, FileKind, FsError, InodeNumber, Name, OperationResult};
 

@@ -1,6 +1,6 @@
 //! The rules of renameat2(2), including exchange and whiteout.
 
-use crate::command::{OpenBySender, NewInode, NewKind, RenameMode, Target};
+use crate::command::{NewInode, NewKind, OpenBySender, RenameMode, Target};
 use crate::{FileKind, FsError, InodeNumber, Name, OperationResult};
 
 use crate::rules::names::{add_entry, add_named, directory, drop_link, remove_entry, require_empty};

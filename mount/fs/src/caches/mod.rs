@@ -1,7 +1,7 @@
 //! The in-memory caches of a mount. Their entries may be evicted at any time. These modules do no I/O.
 
-pub(crate) mod chunk_span;
 pub(crate) mod chunk_cache;
+pub(crate) mod chunk_span;
 pub mod extent_cache;
 pub(crate) mod extras;
 pub(crate) mod file_extents;

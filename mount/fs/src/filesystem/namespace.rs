@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use quorumfs_proto::command::{OpenBySender, IfExists, NewInode, RenameMode, Target};
+use quorumfs_proto::command::{IfExists, NewInode, OpenBySender, RenameMode, Target};
 use quorumfs_proto::path_lock::LockedPath;
 use quorumfs_proto::{
     Attributes, Command, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome, Query,

@@ -17,6 +17,7 @@ mod caller;
 
 use std::collections::HashMap;
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Poll, Waker};
@@ -109,7 +110,7 @@ impl Callers {
     async fn interrupted(&self, mut caller: Caller, since: Instant) {
         let signal = Arc::new(Notify::new());
         self.waiting.lock().insert(caller.request, Arc::clone(&signal));
-        let _registration = scopeguard::guard(caller.request, |request| {
+        let _registration = DropGuard::new(caller.request, |request| {
             self.waiting.lock().remove(&request);
         });
         if caller.interrupted_by != InterruptedBy::FatalSignalsOrExit {

@@ -10,6 +10,7 @@
 //!   offsets that fcntl(2) can name.
 //! - The next host sees all data of a host that has left, and rebuilds the index.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
@@ -113,7 +114,7 @@ impl<C: Cluster> FileLocks<C> {
             ..wanted
         };
         file.hosting.entering.fetch_add(1, SeqCst);
-        let entering = scopeguard::guard((), |()| _ = file.hosting.entering.fetch_sub(1, SeqCst));
+        let entering = DropGuard::new((), |()| _ = file.hosting.entering.fetch_sub(1, SeqCst));
         let mut taken = self.lock(handle, host, waits).await;
         match taken {
             Ok(()) => taken = self.lock(handle, wanted, waits).await,

@@ -13,6 +13,7 @@
 //!   kernel.
 //! - Deferred changes are applied to the cache when they are queued, not when they are committed.
 
+use std::mem::DropGuard;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -136,7 +137,7 @@ impl<C: Cluster> Leases<C> {
     /// Marks a direct change of the attributes of `inode` as pending until the returned guard is dropped.
     pub(crate) fn announce_change(&self, inode: InodeNumber) -> impl Drop + Send {
         self.lock().changing.announced.add([inode]);
-        scopeguard::guard(inode, |inode| self.lock().changing.announced.subtract(&[inode]))
+        DropGuard::new(inode, |inode| self.lock().changing.announced.subtract(&[inode]))
     }
 
     /// Whether no other session can know of `inode`. That ends with the lease under which it was created.

@@ -7,6 +7,7 @@
 //!
 //! This module does no I/O, and no other lock is taken under its lock.
 
+use std::mem::DropGuard;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -51,7 +52,7 @@ impl<File> WaitingWrites<File> {
     /// Lets other callers send `write` until the returned guard is dropped.
     pub fn offer<'a>(&'a self, write: &'a Arc<WaitingWrite<File>>) -> impl Drop + use<'a, File> {
         self.0.lock().push(Arc::clone(write));
-        scopeguard::guard((), move |()| {
+        DropGuard::new((), move |()| {
             self.0.lock().retain(|other| !Arc::ptr_eq(other, write))
         })
     }

@@ -13,6 +13,7 @@
 //!   told to drop the name. If it still knows the inode after that, an application is using it.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -93,7 +94,7 @@ impl Unlinked {
         pending.started += 1;
         let number = pending.started;
         pending.unanswered.insert(number);
-        scopeguard::guard(number, |number| {
+        DropGuard::new(number, |number| {
             self.pending.lock().unanswered.remove(&number);
         })
     }

@@ -8,7 +8,9 @@ use bytes::Bytes;
 use quorumfs_client::{Cluster, Covered, LeaseHolder, UnlinkedHandler};
 use quorumfs_memory::{Connection, MemoryChunk, MemoryCluster};
 use quorumfs_proto::chunk::FilePlace;
-use quorumfs_proto::command::{AttributeChanges, OpenBySender, IfExists, NewInode, NewKind, RenameMode, Target};
+use quorumfs_proto::command::{
+    AttributeChanges, IfExists, NewInode, NewKind, OpenBySender, RenameMode, Target,
+};
 use quorumfs_proto::query::{EntryDetail, Reply};
 use quorumfs_proto::{ChunkId, Command, FsError, InodeNumber, Name, Operation, Outcome, Query, SessionId};
 

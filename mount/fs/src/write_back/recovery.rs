@@ -20,8 +20,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
 use quorumfs_proto::command::{
-    AttributeChanges, Condition, FileRange, OpenBySender, IfExists, NewInode, NewKind, Privileges, RenameMode,
-    SetTime, Target, XattrMode,
+    AttributeChanges, Condition, FileRange, IfExists, NewInode, NewKind, OpenBySender, Privileges,
+    RenameMode, SetTime, Target, XattrMode,
 };
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, NAME_BYTES_MAX};

@@ -13,9 +13,9 @@
 )]
 
 mod connection;
-pub mod node_search;
 pub mod files;
 mod http;
+pub mod node_search;
 pub mod tokens;
 
 pub use connection::{Connection, Identity};

@@ -6,12 +6,12 @@
 
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "see `output`")]
 
-pub mod mount_probe;
 pub mod exit_codes;
 pub mod file_errors;
 pub mod invitation;
 pub mod joined_mounts;
 pub mod local_time;
+pub mod mount_probe;
 pub mod output;
 pub mod paste;
 pub mod programs;

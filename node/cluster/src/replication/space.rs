@@ -17,6 +17,7 @@ mod history;
 mod samples;
 
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -618,7 +619,7 @@ impl SpaceMonitor {
         let unreported_bytes = reports.unreported_bytes(self.accepted_bytes());
         (bytes <= available_bytes.saturating_sub(unreported_bytes)).then(|| {
             *reserving_bytes += bytes;
-            scopeguard::guard((), move |()| *self.reserving_bytes.lock() -= bytes)
+            DropGuard::new((), move |()| *self.reserving_bytes.lock() -= bytes)
         })
     }
 

@@ -1,5 +1,6 @@
 //! Flush statistics of the log, used by `/status`, the metrics, and the decision to transfer leadership.
 
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
@@ -29,7 +30,7 @@ impl Counters {
     /// Measures a flush until the returned guard is dropped.
     pub fn measure_flush(&self) -> impl Sized {
         let began = *self.flush_began.lock().insert(Instant::now());
-        scopeguard::guard(began, |began| {
+        DropGuard::new(began, |began| {
             let took = began.elapsed();
             self.flush_times.record_duration(took);
             self.slowest_ms

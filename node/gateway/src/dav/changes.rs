@@ -17,7 +17,7 @@ use quorumfs_api::files::{MODE_HEADER, OWNER_HEADER};
 use quorumfs_client::Client;
 use quorumfs_fs::{Destination, Detached, NewFile};
 use quorumfs_proto::command::{
-    AttributeChanges, OpenBySender, IfExists, NewInode, NewKind, RenameMode, SetTime, Target,
+    AttributeChanges, IfExists, NewInode, NewKind, OpenBySender, RenameMode, SetTime, Target,
 };
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::query::DirectoryEntry;

@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use axum::http::HeaderMap;
 use axum::http::header::{ETAG, HeaderValue, IF_MATCH, IF_NONE_MATCH, RANGE};
 use headers::{ETag, HeaderMapExt as _, IfMatch, IfModifiedSince, IfNoneMatch, IfRange, IfUnmodifiedSince};
-use quorumfs_proto::command::{Condition, OpenBySender, IfExists, SeenInode, Target};
+use quorumfs_proto::command::{Condition, IfExists, OpenBySender, SeenInode, Target};
 use quorumfs_proto::path_lock::{LockToken, PathUse};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Operation, Timestamp};
 

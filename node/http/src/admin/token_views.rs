@@ -132,7 +132,10 @@ pub(super) fn all_tokens(view: &View) -> Result<Vec<TokenView>, Failure> {
 
 /// Returns when a token was last presented over HTTP, or by a mount that connected.
 pub(super) fn last_use(view: &View, id: TokenId) -> Result<Option<Timestamp>, Failure> {
-    let by_machines = view.uses_of(CredentialId::Token(id))?.into_iter().map(|one| one.last);
+    let by_machines = view
+        .uses_of(CredentialId::Token(id))?
+        .into_iter()
+        .map(|one| one.last);
     Ok(by_machines.chain(view.last_use(id)?).max())
 }
 

@@ -3,7 +3,7 @@
 use quorumfs_proto::{FsError, Machine, level};
 
 use super::tables::{MachineFences, MachineUses};
-use super::{Fence, CredentialId, USES_MAX, Use};
+use super::{CredentialId, Fence, USES_MAX, Use};
 use crate::apply::writer::RowWriter;
 use crate::fault::Failure;
 

@@ -3,7 +3,7 @@
 use quorumfs_proto::{MachineId, MountOrigin, SessionId};
 
 use super::tables::{MachineFences, MachineUses};
-use super::{Fence, CredentialId, Use};
+use super::{CredentialId, Fence, Use};
 use crate::fault::Failure;
 use crate::store::overlay::KeyRange;
 use crate::tables::Rows as _;

@@ -2,7 +2,7 @@
 
 use quorumfs_proto::{MachineId, NodeId};
 
-use super::{Fence, CredentialId, Use};
+use super::{CredentialId, Fence, Use};
 use crate::tables::{Key, KeyBytes, rows_of_meta};
 use crate::tokens::TokenId;
 

@@ -1,6 +1,6 @@
 //! Tests of the changes that an entry reports, which determine the leases to recall.
 
-use quorumfs_proto::command::{AttributeChanges, OpenBySender, NewKind, RenameMode, Target};
+use quorumfs_proto::command::{AttributeChanges, NewKind, OpenBySender, RenameMode, Target};
 use quorumfs_proto::lease::ContentChange;
 use quorumfs_proto::{Command, InodeNumber, Operation, SessionId};
 

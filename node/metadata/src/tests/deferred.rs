@@ -1,6 +1,6 @@
 //! Tests of deferred operations.
 
-use quorumfs_proto::command::{Command, OpenBySender, NewKind, Operation, RenameMode, Target};
+use quorumfs_proto::command::{Command, NewKind, OpenBySender, Operation, RenameMode, Target};
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotKind};
 use quorumfs_proto::{FileKind, FsError, InodeNumber, OperationResult, Outcome, Timestamp};
 

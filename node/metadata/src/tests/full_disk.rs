@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use bytes::Bytes;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use quorumfs_proto::command::{OpenBySender, NewKind, Operation, Target, XattrMode};
+use quorumfs_proto::command::{NewKind, OpenBySender, Operation, Target, XattrMode};
 use quorumfs_proto::{InodeNumber, XattrName};
 
 use super::support::*;
@@ -183,7 +183,8 @@ fn a_release_frees_no_more_inodes_than_a_step() {
     let names = Vec::from_iter((0..100).map(|number| number.to_string()));
     let inodes = Vec::from_iter(names.iter().map(|text| create_large(&mut node, text, 0)));
     for text in &names {
-        node.operate(unlink(InodeNumber::ROOT, text, OpenBySender::Yes)).unwrap();
+        node.operate(unlink(InodeNumber::ROOT, text, OpenBySender::Yes))
+            .unwrap();
     }
     node.answer_all(1, &inodes);
     node.reclaim(1024);

@@ -181,7 +181,9 @@ fn a_command_that_is_refused_in_the_middle_leaves_no_trace() {
     command.operations.insert(0, create(ROOT, "new", NewKind::File));
     command.operations.push(truncate(before, 20));
     command.operations.push(unlink(ROOT, "before", OpenBySender::Yes));
-    command.operations.push(unlink(ROOT, "missing", OpenBySender::Yes));
+    command
+        .operations
+        .push(unlink(ROOT, "missing", OpenBySender::Yes));
     let (outcome, effects) = node.call(1, command.clone());
     assert_eq!(outcome, Err(FsError::NotFound));
     assert!(effects.is_empty());

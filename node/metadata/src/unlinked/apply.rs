@@ -51,7 +51,11 @@ use crate::tokens::apply::confinement::{is_outside, keep_in_scope};
 
 /// Records that the inode has lost its last name. Every session with a mark is queried about it, including
 /// the sender, regardless of `held`.
-fn make_unlinked(transaction: &mut Transaction, inode: InodeNumber, held: OpenBySender) -> Result<(), Failure> {
+fn make_unlinked(
+    transaction: &mut Transaction,
+    inode: InodeNumber,
+    held: OpenBySender,
+) -> Result<(), Failure> {
     let quotas = quotas_for_unnamed(transaction, inode)?;
     keep_in_scope(transaction, inode)?;
     // `None` if the cluster itself frees a tree.

@@ -3,8 +3,8 @@
 use std::fmt::Debug;
 
 use quorumfs_proto::command::{
-    AttributeChanges, Condition, FileRange, OpenBySender, IfExists, NewInode, NewKind, Privileges, RenameMode,
-    Target, XattrMode,
+    AttributeChanges, Condition, FileRange, IfExists, NewInode, NewKind, OpenBySender, Privileges,
+    RenameMode, Target, XattrMode,
 };
 use quorumfs_proto::key_listing::{KeyQuery, KeyReader};
 use quorumfs_proto::lease::Tenure;

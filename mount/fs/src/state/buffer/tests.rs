@@ -47,8 +47,7 @@ fn step() -> impl Strategy<Value = Step> {
             border + by
         }
     });
-    let length =
-        prop_oneof![4 => 1usize..3000, 1 => Just(CHUNK_SPAN_BYTES as usize), 1 => 1usize..2_500_000];
+    let length = prop_oneof![4 => 1usize..3000, 1 => Just(CHUNK_SPAN_BYTES as usize), 1 => 1usize..2_500_000];
     prop_oneof![
         8 => (offset, length, any::<u8>()).prop_map(|(offset, length, byte)| Step::Write { offset, length, byte }),
         1 => Just(Step::Seal),

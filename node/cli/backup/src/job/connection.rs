@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use quorumfs_api::backups::BackupContact;
-use quorumfs_api_client::{Connection, Identity, Node, node_search, decode, error_code, json_of};
+use quorumfs_api_client::{Connection, Identity, Node, decode, error_code, json_of, node_search};
 use quorumfs_local::settings::Settings;
 use reqwest::Method;
 use serde::Serialize;

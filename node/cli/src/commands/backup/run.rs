@@ -15,8 +15,8 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use percent_encoding::percent_decode_str;
 use quorumfs_api::backups::{BackupBegin, BackupContact, BackupFinish, BackupJobView};
-use quorumfs_api_client::node_search::random_text;
 use quorumfs_api_client::files::ATTACHMENTS;
+use quorumfs_api_client::node_search::random_text;
 use quorumfs_api_client::{Node, decode};
 use quorumfs_backup::job::connection;
 use quorumfs_backup::job::corruption::Corruption;
@@ -110,7 +110,8 @@ impl Run<'_> {
             contact_secret: self.job.next_contact_secret.clone(),
             mount: mounts,
         };
-        let begun: BackupJobView = decode(&connection::change(&mut self.job, &self.node, "begin", &request)?)?;
+        let begun: BackupJobView =
+            decode(&connection::change(&mut self.job, &self.node, "begin", &request)?)?;
         self.id = Some(request.run);
         (self.job.contact_secret, self.job.next_contact_secret) = (request.contact_secret, random_text());
         self.store.save(&self.job)?;

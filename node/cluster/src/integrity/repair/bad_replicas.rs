@@ -12,6 +12,7 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::DropGuard;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -209,7 +210,7 @@ impl Repair {
         let mut round = round.context("cannot examine the bad replicas")?;
         let rest = SETTLE_TICK.max(began.elapsed().min(PAUSE_MIN) * REST_FACTOR);
         self.state.lock().releasing.extend(&round.elsewhere);
-        let _releasing = scopeguard::guard(&self.state, |state| state.lock().releasing.clear());
+        let _releasing = DropGuard::new(&self.state, |state| state.lock().releasing.clear());
         let elsewhere = self.verified_elsewhere(round.elsewhere).await;
         round.obsolete.extend(&elsewhere);
         if round.repaired.is_empty() && round.obsolete.is_empty() {

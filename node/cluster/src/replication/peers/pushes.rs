@@ -7,6 +7,7 @@
 //!   quorum without it; the peer then gets the chunk by recovery.
 
 use std::collections::HashMap;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -179,7 +180,7 @@ impl PeerChunks {
             ..chunk.into()
         };
         let id = chunk.id();
-        let entry = scopeguard::guard(Arc::clone(&pushes), move |pushes| {
+        let entry = DropGuard::new(Arc::clone(&pushes), move |pushes| {
             pushes.in_flight.lock().remove(&id);
         });
         let transfer = pushes.meter.begin(chunk.payload().len());

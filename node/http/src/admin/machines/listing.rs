@@ -13,7 +13,7 @@ use quorumfs_api::access::{CredentialView, MountState, MountView, RESTORE_TOKEN_
 use quorumfs_api::identities::CertificateView;
 use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, named_after};
 use quorumfs_api::time::rfc3339;
-use quorumfs_metadata::machines::{Fence, CredentialId, Use};
+use quorumfs_metadata::machines::{CredentialId, Fence, Use};
 use quorumfs_node_cluster::replication::report::host_of;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_shared::node::Node;
@@ -146,19 +146,25 @@ impl Inventory {
                 ..Credential::new(CredentialId::Node(member.id), "node", &slot, &host, "node")
             });
             // A node reports its `admin-token` when it starts, so the newest is the one that works.
-            let own =
-                uses.range(CredentialId::AdminToken(member.id.slot, 0)..=CredentialId::AdminToken(member.id.slot, u64::MAX));
+            let own = uses.range(
+                CredentialId::AdminToken(member.id.slot, 0)
+                    ..=CredentialId::AdminToken(member.id.slot, u64::MAX),
+            );
             let newest = own.max_by_key(|(_, uses)| uses.first().map(|first| first.first));
             credentials.extend(
                 newest.map(|(held, _)| Credential::new(*held, "admin-token", &slot, &host, "administrator")),
             );
         }
         credentials.extend(certificates.iter().filter_map(Credential::of_certificate));
-        credentials.extend(
-            authority.map(|ca| {
-                Credential::new(CredentialId::key(&ca), "authority", &hex::encode(ca), "", "administrator")
-            }),
-        );
+        credentials.extend(authority.map(|ca| {
+            Credential::new(
+                CredentialId::key(&ca),
+                "authority",
+                &hex::encode(ca),
+                "",
+                "administrator",
+            )
+        }));
         credentials.extend(tokens.iter().filter_map(Credential::of_token));
         Ok(Inventory {
             credentials,
