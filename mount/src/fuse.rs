@@ -149,7 +149,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     }
 
     fn getattr(&self, request: &Request, inode: INodeNo, _handle: Option<FileHandle>, reply: ReplyAttr) {
-        self.get_attributes((request, reply), inode, reply_attr);
+        self.get_attributes(request, reply, inode, reply_attr);
     }
 
     fn statx(
@@ -160,7 +160,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         _mask: StatxMask,
         reply: ReplyStatx,
     ) {
-        self.get_attributes((request, reply), inode, reply_statx);
+        self.get_attributes(request, reply, inode, reply_statx);
     }
 
     fn setattr(
@@ -554,7 +554,9 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
             // Pages of a shared mapping; the process that changed them is unknown.
             return self.serve_write(
                 (InterruptedBy::FatalSignals, 0),
-                (request, inode, reply),
+                request,
+                inode,
+                reply,
                 data,
                 move |fs, payload| async move {
                     let (data, _permit) = payload.bytes().await?;
@@ -576,7 +578,9 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
         let rollbacks = (flags.0 & (libc::O_DIRECT | libc::O_APPEND) != 0).then(|| self.rollbacks.clone());
         self.serve_write(
             self.transfer_interrupted_by(handle.0, flags),
-            (request, inode, reply),
+            request,
+            inode,
+            reply,
             data,
             move |fs, payload| async move {
                 let write = async {
@@ -1077,7 +1081,7 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
                 let length = length.min(COPY_BYTES_MAX);
                 let range = FileRange { offset, length };
                 let copied = fs
-                    .copy_range((handle_in.0, range), (handle_out.0, offset_out), privileges)
+                    .copy_range(handle_in.0, range, handle_out.0, offset_out, privileges)
                     .await?;
                 fs.written_by(handle_out.0, |gid| caller.keeps_setgid(gid))
                     .await?;

@@ -243,7 +243,8 @@ impl HelperArguments {
         }
         // An automounter may pass these to every filesystem.
         if self.sloppy && options.token_file.is_none() {
-            (options.uid, options.gid) = (None, None);
+            options.uid = None;
+            options.gid = None;
         }
         let is_joined = options
             .token_file

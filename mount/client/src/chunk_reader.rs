@@ -346,7 +346,8 @@ impl ChunkReader {
             });
             if is_last {
                 self.read_batch(&mut wanted[from..=at], bytes).await;
-                (from, bytes) = (at + 1, 0);
+                from = at + 1;
+                bytes = 0;
             }
         }
         let rest = Vec::from_iter(

@@ -176,7 +176,7 @@ impl Lease {
             };
             state
                 .writes
-                .granted(number, (&leases, terms), grant.next_recall, now);
+                .granted(number, &leases, terms, grant.next_recall, now);
         }
         if grant.covers { number } else { None }
     }

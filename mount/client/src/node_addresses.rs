@@ -71,7 +71,8 @@ impl NodeAddresses {
 
     /// Adds the knowledge of an earlier client.
     pub(crate) fn recall(&mut self, filesystem: Option<String>, members: Vec<String>) {
-        (self.filesystem, self.earlier_members) = (filesystem, members);
+        self.filesystem = filesystem;
+        self.earlier_members = members;
     }
 
     /// Whether a refusal comes from the cluster of this client.
@@ -197,7 +198,8 @@ impl NodeAddresses {
 
     /// Stops using relays, because the next leader may not allow them.
     pub(crate) fn forbid_relays(&mut self) {
-        (self.allows_relays, self.allows_own_relay) = (false, false);
+        self.allows_relays = false;
+        self.allows_own_relay = false;
     }
 
     /// Adopts the members and the placement that the leader has sent.

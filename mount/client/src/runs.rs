@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     /// Returns the first node for a read, if the node `best` has the best rank.
-    fn read(runs: &mut Runs, (session, counter): (u64, u64), offset: u32, best: &str) -> Option<String> {
+    fn read(runs: &mut Runs, session: u64, counter: u64, offset: u32, best: &str) -> Option<String> {
         let chunk = ChunkId {
             session: SessionId(session),
             counter,
@@ -94,8 +94,8 @@ mod tests {
         for counter in 0..16 {
             let first_of_run = (counter / 8 * 8).to_string();
             let best = counter.to_string();
-            assert_eq!(read(&mut runs, (1, counter), 0, &best), Some(first_of_run));
-            let other = read(&mut runs, (2, counter), 0, "other");
+            assert_eq!(read(&mut runs, 1, counter, 0, &best), Some(first_of_run));
+            let other = read(&mut runs, 2, counter, 0, "other");
             assert_eq!(other.as_deref(), Some("other"));
         }
     }
@@ -103,8 +103,8 @@ mod tests {
     #[test]
     fn random_reads_join_no_run() {
         let mut runs = Runs::default();
-        read(&mut runs, (1, 5), 0, "a");
-        assert_eq!(read(&mut runs, (1, 6), 4096, "b"), None);
-        assert_eq!(read(&mut runs, (1, 5), 4096, "b").as_deref(), Some("a"));
+        read(&mut runs, 1, 5, 0, "a");
+        assert_eq!(read(&mut runs, 1, 6, 4096, "b"), None);
+        assert_eq!(read(&mut runs, 1, 5, 4096, "b").as_deref(), Some("a"));
     }
 }

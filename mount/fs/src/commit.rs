@@ -337,7 +337,7 @@ impl<C: Cluster> Committer<C> {
         let source = Source::Append(held.privileges);
         match self
             .mount
-            .send_unbuffered(open_inode, (0, held.joined()), source, Requester::Nobody)
+            .send_unbuffered(open_inode, 0, held.joined(), source, Requester::Nobody)
             .await
         {
             Ok(()) => Ok(()),

@@ -106,7 +106,8 @@ impl State {
     fn walk(&mut self, kind: Kind) -> &mut Walk {
         let (walk, used_at) = &mut self.walks[kind as usize];
         if used_at.elapsed() > PAUSE {
-            (*walk, *used_at) = (Walk::default(), Instant::now());
+            *walk = Walk::default();
+            *used_at = Instant::now();
         }
         walk
     }

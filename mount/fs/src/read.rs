@@ -508,10 +508,11 @@ impl<C: Cluster> Reads<C> {
                 .cached(part.chunk, part.chunk_offset..part.chunk_offset + part.length)
             {
                 Some(bytes) => pieces.push((part.file_offset, bytes)),
-                None => fetches.push((part, (*extent, *used_end))),
+                None => fetches.push((part, *extent, *used_end)),
             }
         }
-        let fetches = stream::iter(fetches).map(|(part, whole)| self.fetch(part, whole, pattern));
+        let fetches =
+            stream::iter(fetches).map(|(part, extent, used_end)| self.fetch(part, extent, used_end, pattern));
         pieces.extend(
             fetches
                 .buffer_unordered(CONCURRENT_FETCHES_MAX)
@@ -556,7 +557,8 @@ impl<C: Cluster> Reads<C> {
     async fn fetch(
         &self,
         part: Extent,
-        (extent, used_end): (Extent, u32),
+        extent: Extent,
+        used_end: u32,
         pattern: Pattern,
     ) -> Result<(u64, Bytes), FsError> {
         let range = part.chunk_offset..part.chunk_offset + part.length;
@@ -634,7 +636,8 @@ impl<C: Cluster> Reads<C> {
         let fetch = |(extent, used_end): (Extent, u32)| {
             self.ahead(self.fetch(
                 Extent { length: 1, ..extent },
-                (extent, used_end),
+                extent,
+                used_end,
                 Pattern::Sequential,
             ))
         };
@@ -706,7 +709,8 @@ impl Retries {
         } else {
             1
         };
-        (self.last, self.total) = (extents, self.total + 1);
+        self.last = extents;
+        self.total = self.total + 1;
         for chunk_span in chunk_spans(&view.range) {
             open_inode.state.lock().extents.forget(chunk_span);
         }

@@ -203,7 +203,8 @@ impl Readahead {
             },
         };
         let is_first = run.bytes == 0;
-        (run.bytes, run.read_to) = (run.bytes.saturating_add(length), run.read_to.max(end));
+        run.bytes = run.bytes.saturating_add(length);
+        run.read_to = run.read_to.max(end);
         // A part of at most one chunk is fetched in blocks: a whole chunk would be more than the reader
         // wants.
         let is_long = limits.end.is_some_and(|end| end.saturating_sub(offset) > CHUNK);

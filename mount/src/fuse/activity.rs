@@ -168,7 +168,8 @@ impl ActivityRecorder {
         self.stop_if_unwatched(&mut recording, now);
         let tallies = &mut recording.as_mut()?.tallies;
         if tallies.len() >= DETAILED_MAX && !tallies.contains_key(&source) {
-            (source.process, source.directory) = (None, None);
+            source.process = None;
+            source.directory = None;
             if tallies.len() >= NAMED_MAX && !tallies.contains_key(&source) {
                 source.program = None;
             }

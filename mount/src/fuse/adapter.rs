@@ -130,9 +130,9 @@ impl<C: Cluster> KernelLeases for Weak<Filesystem<C>> {
         })
     }
 
-    fn on_name(&self, parent: InodeNumber, name: &Name, inode: (InodeNumber, FileKind)) -> Duration {
+    fn on_name(&self, parent: InodeNumber, name: &Name, inode: InodeNumber, kind: FileKind) -> Duration {
         self.upgrade().map_or(Duration::ZERO, |filesystem| {
-            filesystem.leases().lease_on_name(parent, name, inode)
+            filesystem.leases().lease_on_name(parent, name, inode, kind)
         })
     }
 }
@@ -417,7 +417,9 @@ impl<C: Cluster> FuseAdapter<C> {
     pub(super) fn serve_write<Work: Pending<u32>>(
         &self,
         interrupted_by: (InterruptedBy, u32),
-        (request, inode, reply): (&Request, INodeNo, ReplyWrite),
+        request: &Request,
+        inode: INodeNo,
+        reply: ReplyWrite,
         data: &[u8],
         work: impl FnOnce(Arc<Filesystem<C>>, Payload) -> Work + Send + 'static,
     ) {

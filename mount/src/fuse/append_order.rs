@@ -88,7 +88,8 @@ impl AppendPart {
                 }
                 let is_next = !parts.is_running && parts.unfinished.first() == Some(&self.place);
                 if is_next && follows {
-                    (parts.is_running, self.is_running) = (true, true);
+                    parts.is_running = true;
+                    self.is_running = true;
                     return Ok(());
                 }
                 is_next

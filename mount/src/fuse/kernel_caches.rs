@@ -42,7 +42,7 @@ pub trait KernelLeases: Send + Sync {
     /// Returns how long these attributes may be cached.
     fn on_attributes(&self, attributes: &Attributes) -> Duration;
     /// Returns how long the mapping from `name` to this inode may be cached.
-    fn on_name(&self, parent: InodeNumber, name: &Name, inode: (InodeNumber, FileKind)) -> Duration;
+    fn on_name(&self, parent: InodeNumber, name: &Name, inode: InodeNumber, kind: FileKind) -> Duration;
 }
 
 /// Tracks the names and attributes that the kernel may have cached.
@@ -267,8 +267,9 @@ impl ReplyGuard<'_> {
         let (Ok(directory), Ok(name)) = (directory, Name::new(Bytes::copy_from_slice(name))) else {
             return caches.least;
         };
-        let inode = (attributes.inode, attributes.kind);
-        let covered = caches.leases.on_name(directory, &name, inode);
+        let covered = caches
+            .leases
+            .on_name(directory, &name, attributes.inode, attributes.kind);
         let kept = caches.name_times.lock().keep(parent, covered, Instant::now());
         let kept = kept.max(caches.least);
         if !kept.is_zero() {

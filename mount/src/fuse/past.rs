@@ -29,8 +29,9 @@ impl Visit {
         }
         // After ESTALE, the kernel looks the path up again.
         let (top, path) = self.path.ok_or(FsError::Stale)?;
-        let user = (visitor.uid(), |gid| visitor.is_in(gid));
-        fs.snapshots().require_open_today(top, &path, wanted, user).await
+        fs.snapshots()
+            .require_open_today(top, &path, wanted, visitor.uid(), |gid| visitor.is_in(gid))
+            .await
     }
 }
 

@@ -145,7 +145,8 @@ impl Places {
             push_bounded(&mut known.left, (known.parent, known.name));
             push_bounded(&mut known.tags, state.next_tag());
         }
-        (known.parent, known.name) = (parent, name);
+        known.parent = parent;
+        known.name = name;
         if needs_tag && known.tags.is_empty() {
             known.tags.push(state.next_tag());
         }

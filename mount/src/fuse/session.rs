@@ -71,7 +71,8 @@ impl<C: Cluster> KernelSession<C> {
     pub fn serve(
         self,
         adapter: FuseAdapter<C>,
-        (mount_point, connection): (PathBuf, u32),
+        mount_point: PathBuf,
+        connection: u32,
     ) -> io::Result<oneshot::Receiver<io::Result<()>>> {
         let KernelSession {
             session,

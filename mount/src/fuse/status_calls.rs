@@ -25,7 +25,8 @@ impl<C: Cluster> FuseAdapter<C> {
     /// Serves stat(2) and statx(2).
     pub(super) fn get_attributes<Reply: Refuse>(
         &self,
-        (request, reply): (&Request, Reply),
+        request: &Request,
+        reply: Reply,
         inode: INodeNo,
         respond: fn(&View, Reply, &Attributes, Duration),
     ) {

@@ -120,9 +120,10 @@ fn mount_for(
     );
     let point = MountPoint::find(directory.path(), Stacking::Refuse).unwrap();
     let (mounted, device) = point.mount("test", flags, access).unwrap();
+    let (mount_point, connection) = mounted.location();
     let ended = KernelSession::open(device, access)
         .unwrap()
-        .serve(adapter, mounted.location())
+        .serve(adapter, mount_point, connection)
         .unwrap();
     mounted.raise_read_ahead().unwrap();
     let (watchdog, called_off) = mpsc::channel();

@@ -247,8 +247,9 @@ impl Startup<'_> {
         } else if flags.contains(MsFlags::MS_STRICTATIME) {
             *access_time.lock() = AccessTime::Strict;
         }
+        let (mount_point, connection) = mounted.location();
         let ended = session
-            .serve(connected.adapter, mounted.location())
+            .serve(connected.adapter, mount_point, connection)
             .context("cannot serve the mount")?;
         let following = mounted.clone().follow_remounts(access_time);
         quorumfs_runtime::spawn(following.inspect_err(|error| {

@@ -471,7 +471,8 @@ impl Settings {
             self.s3,
             self.listen_s3,
             self.s3_domain,
-            (&http, listen_http),
+            &http,
+            listen_http,
             &mut listener_names,
         )?;
         let mut listeners = vec![("listen-grpc", listen_grpc), ("listen-http", listen_http)];

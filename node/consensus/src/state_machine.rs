@@ -314,7 +314,8 @@ impl StateMachine {
             );
             return Err(self.fatal.raise("install a snapshot", found));
         }
-        (self.membership, self.recorded_term) = (membership, None);
+        self.membership = membership;
+        self.recorded_term = None;
         self.tell(AppliedEffects::Installed {
             index: position.index,
         });

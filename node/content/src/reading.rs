@@ -42,7 +42,8 @@ impl Record<'_> {
         let at = self.layout.payload_at() + u64::from(blocks.start);
         // The payload comes first, because it is the more likely to miss the page cache.
         let payload = read_from(source, file, at, blocks.len()).map_err(|error| self.failure(error))?;
-        self.verified(self.read_header(source, file)?, blocks, payload.into())
+        let (header, crcs) = self.read_header(source, file)?;
+        self.verified(header, crcs, blocks, payload.into())
     }
 
     pub fn position(self) -> Position {
@@ -77,7 +78,8 @@ impl Record<'_> {
         };
         drop(turn);
         let payload = payload.slice(blocks.start as usize..blocks.end as usize);
-        self.verified(self.decode(&head)?, blocks, payload).map(Some)
+        let (header, crcs) = self.decode(&head)?;
+        self.verified(header, crcs, blocks, payload).map(Some)
     }
 
     /// Returns the header, and the CRCs of all blocks. The mark is ignored: a power failure during a discard
@@ -106,7 +108,8 @@ impl Record<'_> {
 
     fn verified(
         self,
-        (header, mut crcs): (RecordHeader, Vec<u32>),
+        header: RecordHeader,
+        mut crcs: Vec<u32>,
         blocks: Range<u32>,
         payload: Bytes,
     ) -> Result<Blocks, ContentError> {

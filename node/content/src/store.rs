@@ -267,7 +267,8 @@ impl ContentStore {
         }
         let writer = Arc::new(SegmentWriter::new(
             directory.to_path_buf(),
-            (folder, disk),
+            folder,
+            disk,
             fault,
             options,
             Arc::clone(&index),

@@ -146,7 +146,9 @@ impl OpenSegment {
         if let SegmentState::Open(table) = &mut *self.segment.state.lock() {
             table.push(entry, Mark::Live);
         }
-        (self.end, self.records, self.is_changed) = (layout.end(), self.records + 1, true);
+        self.end = layout.end();
+        self.records = self.records + 1;
+        self.is_changed = true;
         entry
     }
 }
@@ -217,7 +219,8 @@ impl SegmentWriter {
     /// yet.
     pub fn new(
         directory: PathBuf,
-        (folder, disk): (File, Disk),
+        folder: File,
+        disk: Disk,
         fault: Fault,
         options: ContentOptions,
         index: Arc<Index>,

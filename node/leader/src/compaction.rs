@@ -180,7 +180,8 @@ impl Compactor {
         }
         if !consensus.is_leader() {
             let mut report = self.metrics.compaction.lock();
-            (report.active, report.dead_bytes) = (false, 0);
+            report.active = false;
+            report.dead_bytes = 0;
             return Ok(Step::Idle);
         }
         let mut result = Ok(());
@@ -321,7 +322,8 @@ impl Compactor {
             let (plan, took, rest) = stepped.await?;
             // The limit keeps a suspended process from resting for twenty times its suspension.
             let took = took.min(RETRY_AFTER);
-            (survey, spent) = (rest, spent + took);
+            survey = rest;
+            spent = spent + took;
             if let Some(plan) = plan? {
                 return Ok((plan, spent));
             }
@@ -361,7 +363,8 @@ impl Compactor {
                     debug!(%reason, "a step of compaction failed; it is tried again later");
                     self.metrics.compaction.lock().failures += 1;
                     sleep(RETRY_AFTER).await;
-                    (has_found_work, attempts) = (true, attempts + 1);
+                    has_found_work = true;
+                    attempts = attempts + 1;
                     // One failing move must not hold up the others.
                     if attempts < ATTEMPTS_MAX {
                         moves.push(next);
@@ -369,7 +372,8 @@ impl Compactor {
                     }
                 }
             }
-            (pending_bytes, attempts) = (pending_bytes - next.bytes(), 0);
+            pending_bytes = pending_bytes - next.bytes();
+            attempts = 0;
         }
         self.metrics.compaction.lock().pending_bytes = 0;
         has_found_work

@@ -680,7 +680,7 @@ impl Observer for Leases {
         };
         let directories = inodes.iter().filter(|changed| !changed.names.is_empty());
         let updates = Vec::from_iter(directories.filter_map(|changed| {
-            let partner = state.table.take_turn(changed.inode, (index, by), is_near, now)?;
+            let partner = state.table.take_turn(changed.inode, index, by, is_near, now)?;
             Some((
                 partner,
                 touched.iter().find(|after| after.inode == changed.inode)?,
@@ -798,13 +798,7 @@ impl WriteOffer {
             // A new file is leased even if its directory is not.
             let is_covered = grant.covers || table.is_leased_by(session, inode, now);
             if is_covered
-                && table.grant_write(
-                    session,
-                    inode,
-                    (grant.as_of, recorded_at),
-                    (&spaces, self.as_of),
-                    now,
-                )
+                && table.grant_write(session, inode, grant.as_of, recorded_at, &spaces, self.as_of, now)
             {
                 grant.writes.push(inode.0);
                 grant
@@ -813,9 +807,12 @@ impl WriteOffer {
             }
         }
         let allowance = table.allowance(session);
-        (grant.allowance_bytes, grant.allowance_inodes) = (allowance.bytes, allowance.inodes);
-        (grant.evictions, grant.defers_appends) = (self.evictions, self.defers_appends);
-        (grant.settings, grant.level) = (self.settings.into(), self.level);
+        grant.allowance_bytes = allowance.bytes;
+        grant.allowance_inodes = allowance.inodes;
+        grant.evictions = self.evictions;
+        grant.defers_appends = self.defers_appends;
+        grant.settings = self.settings.into();
+        grant.level = self.level;
         grant.defers_rewrites = self.settings.is_on(Setting::DeferRewrites);
         grant.next_recall = table.next_recall();
     }

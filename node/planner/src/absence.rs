@@ -238,7 +238,8 @@ mod tests {
         assert_eq!(cluster.pass(4999, 4, None), 0);
         cluster.is_rebuilding = true;
         assert_eq!(cluster.pass(9, 4, None), 1, "the maintenance expires");
-        (cluster.is_rebuilding, cluster.table.settings) = (false, LayoutSettings::NeverRebuild);
+        cluster.is_rebuilding = false;
+        cluster.table.settings = LayoutSettings::NeverRebuild;
         assert_eq!(cluster.pass(9, 4, None), 0);
         cluster.table.settings = LayoutSettings::RebuildAfter(3600);
         assert_eq!(cluster.pass(9, 4, None), 1);

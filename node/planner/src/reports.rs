@@ -153,7 +153,8 @@ impl Reports {
             is_new_leader,
         };
         if reports.lacks_log_space() {
-            (reports.forecast.replicated_bytes, reports.forecast.writable_bytes) = (0, 0);
+            reports.forecast.replicated_bytes = 0;
+            reports.forecast.writable_bytes = 0;
         }
         reports
     }

@@ -140,7 +140,8 @@ impl Components {
     /// Returns the chunks that this node or any other member has found to be lost.
     pub fn lost_chunks(&self) -> LostChunks {
         LostChunks::combine(
-            (self.context.consensus.id(), self.recovery.lost()),
+            self.context.consensus.id(),
+            self.recovery.lost(),
             &self.health.members(),
             &self.context.placement.snapshot(),
         )

@@ -151,9 +151,9 @@ fn redeem(
         Some(Key::TokenDigest(digest)) => digest[..].try_into().ok().map(|digest| (digest, false)),
         None => None,
     };
-    let key = key.ok_or_else(|| invalid("the request has no valid key".into()))?;
+    let (key, is_node) = key.ok_or_else(|| invalid("the request has no valid key".into()))?;
     let now = context.stamps.now();
-    let (id, invitation) = rules::redeem(identities, Sha256::of(&request.secret), key, now)?;
+    let (id, invitation) = rules::redeem(identities, Sha256::of(&request.secret), key, is_node, now)?;
     let mut addresses = Vec::from_iter(
         context
             .consensus
@@ -192,13 +192,7 @@ fn redeem(
             .map_err(|error| invalid(format!("{error:#}")))?;
         let provenance = context.view().provenance(id);
         let provenance = provenance.map_err(|failure| IdentityError::Unavailable(failure.to_string()))?;
-        certificates::record_issued(
-            (identities, credentials),
-            tls,
-            &reply.certificate,
-            provenance,
-            now,
-        )?;
+        certificates::record_issued(identities, credentials, tls, &reply.certificate, provenance, now)?;
         let open = identities
             .invitations
             .values()
@@ -206,7 +200,9 @@ fn redeem(
         reply.invited = open
             .filter_map(|other| Some(other.node.as_ref()?.address.clone()))
             .collect();
-        (reply.slot, reply.address, reply.witness) = (seat.slot.into(), seat.address, seat.is_witness);
+        reply.slot = seat.slot.into();
+        reply.address = seat.address;
+        reply.witness = seat.is_witness;
     }
     Ok(reply)
 }

@@ -83,7 +83,8 @@ impl Listeners {
         self.grpc.connections_max = quarter;
         self.http.connections_max = quarter;
         if let Some(s3) = &mut self.s3 {
-            (self.http.connections_max, s3.connections_max) = (quarter / 2, quarter / 2);
+            self.http.connections_max = quarter / 2;
+            s3.connections_max = quarter / 2;
         }
         self
     }
@@ -176,7 +177,8 @@ pub async fn serve_http(
     config: Config,
     tls: Option<Tls>,
     node: Arc<Node>,
-    (port, s3_port): (Port, Option<Port>),
+    port: Port,
+    s3_port: Option<Port>,
     client: watch::Receiver<ClientHandle>,
     stopping: watch::Receiver<bool>,
     stopped: watch::Receiver<bool>,

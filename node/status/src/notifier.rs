@@ -260,7 +260,8 @@ impl Notifier {
 
         // A starting node first listens, so that a crash loop does not silence its peers. Then it lets them
         // learn of it.
-        (*ticks, *calm_ticks) = (ticks.saturating_add(1), calm_ticks.saturating_add(1));
+        *ticks = ticks.saturating_add(1);
+        *calm_ticks = calm_ticks.saturating_add(1);
         let share = |own: &Shared| {
             if *ticks >= SETTLE_TICKS / 2
                 && let Some(monitor) = &seen.monitor

@@ -40,7 +40,9 @@ impl ErrorCounts {
     /// Counts one bad replica on `disk`.
     pub fn add(&mut self, disk: &Path, now_unix_ms: u64) {
         let errors = self.0.entry(disk.display().to_string()).or_default();
-        (errors.count, errors.last_unix_ms, errors.is_recent) = (errors.count + 1, now_unix_ms, true);
+        errors.count = errors.count + 1;
+        errors.last_unix_ms = now_unix_ms;
+        errors.is_recent = true;
     }
 
     /// Forgets the errors of the disk that was at this `path` before a new one.
@@ -67,7 +69,8 @@ impl ErrorCounts {
     /// Fills in the errors of `disk`.
     pub(super) fn describe(&self, disk: &mut DiskStatus) {
         if let Some(errors) = self.0.get(&disk.path.display().to_string()) {
-            (disk.errors, disk.is_failing) = (errors.count, errors.is_failing() && !disk.state.is_lost());
+            disk.errors = errors.count;
+            disk.is_failing = errors.is_failing() && !disk.state.is_lost();
         }
     }
 }

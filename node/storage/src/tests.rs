@@ -53,7 +53,8 @@ fn three_stores(root: &Path, free_gib: [u64; 3]) -> (Mover, Vec<Arc<Store>>) {
     let stores = disks.stores();
     for (store, free_gib) in stores.iter().zip(free_gib) {
         let space = &mut store.observed.lock().space;
-        (space.capacity_bytes, space.space_bytes) = (100 * GIB, free_gib * GIB);
+        space.capacity_bytes = 100 * GIB;
+        space.space_bytes = free_gib * GIB;
     }
     let mover = Mover {
         disks: disks.clone(),

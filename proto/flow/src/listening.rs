@@ -93,7 +93,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Listening<S> {
                 written => self.sent += written,
             }
         }
-        (self.kept, self.sent) = (Vec::new(), 0);
+        self.kept = Vec::new();
+        self.sent = 0;
         Poll::Ready(Ok(()))
     }
 

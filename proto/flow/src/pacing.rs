@@ -88,7 +88,8 @@ impl Pacing {
             if acknowledged > 0 {
                 self.window.adjust(acknowledged, self.in_flight, &sample, now);
             }
-            (self.in_flight, self.sampled_at) = (self.in_flight - acknowledged, now);
+            self.in_flight = self.in_flight - acknowledged;
+            self.sampled_at = now;
             let room = self.room();
             if wanted <= room {
                 return Poll::Ready(wanted);

@@ -174,7 +174,8 @@ impl Resolver {
                 Ok(addresses) => name.addresses = addresses,
                 Err(error) => name.error = error.to_string(),
             }
-            (name.is_looking, name.due) = (false, Some(Instant::now() + name.pause));
+            name.is_looking = false;
+            name.due = Some(Instant::now() + name.pause);
         });
     }
 }

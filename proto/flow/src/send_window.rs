@@ -98,7 +98,8 @@ impl SendWindow {
             self.bytes = bytes.clamp(BYTES_MIN, BYTES_MAX);
             return;
         }
-        (self.congested_at, self.trimming) = (Some(now), None);
+        self.congested_at = Some(now);
+        self.trimming = None;
         // This halves the window with each round trip. A connection that had little in flight has not caused
         // the queue.
         let used = self.bytes.min(in_flight.max(INITIAL_BYTES));

@@ -116,7 +116,8 @@ impl WriteLeases {
     pub fn granted(
         &mut self,
         lease: u64,
-        (granted, mut terms): (&[WriteLease], WriteTerms),
+        granted: &[WriteLease],
+        mut terms: WriteTerms,
         next_recall: u64,
         now: Time,
     ) {
@@ -132,7 +133,8 @@ impl WriteLeases {
             }
             _ => self.inodes.clear(),
         }
-        (self.lease, self.terms) = (lease, Some(terms));
+        self.lease = lease;
+        self.terms = Some(terms);
         let granted = granted.iter().map(|write| (write.inode, (*write, now)));
         self.inodes.extend(granted);
     }
@@ -256,7 +258,7 @@ mod tests {
             level: 0,
         };
         let granted = Vec::from_iter(inodes.iter().map(lease));
-        writes.granted(1, (&granted, terms), next_recall, now);
+        writes.granted(1, &granted, terms, next_recall, now);
     }
 
     #[test]

@@ -334,7 +334,7 @@ impl LeaseTable {
             let uses_names = held.is_some() || need == Need::Names;
             if self
                 .contention
-                .denies_lease(&self.options, *inode, (session, uses_names), now)
+                .denies_lease(&self.options, *inode, session, uses_names, now)
                 || !(held_since.is_some_and(|since| since <= as_of) || self.changes.is_current(*inode, as_of))
                 || self.writes.holder(*inode).is_some_and(|holder| holder != session)
             {

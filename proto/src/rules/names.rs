@@ -15,7 +15,8 @@ use crate::rules::{Accounting, Entry, Rows};
 
 pub(crate) fn create<R: Rows>(
     rows: &mut R,
-    (parent, name): (Target, &Name),
+    parent: Target,
+    name: &Name,
     new: &NewInode,
     existing: IfExists,
 ) -> Result<OperationResult, R::Error> {
@@ -36,26 +37,28 @@ pub(crate) fn create<R: Rows>(
         };
     }
     rows.account(Accounting::NewName(name))?;
-    let inode = add_named(rows, (parent, name), new)?;
+    let inode = add_named(rows, parent, name, new)?;
     Ok(OperationResult::Entry { inode, created: true })
 }
 
 /// Creates an inode under a name that is not in use.
 pub(crate) fn add_named<R: Rows>(
     rows: &mut R,
-    (parent, name): (InodeNumber, &Name),
+    parent: InodeNumber,
+    name: &Name,
     new: &NewInode,
 ) -> Result<InodeNumber, R::Error> {
     let inode = rows.add_inode(new, parent)?;
     let kind = rows.attributes(inode)?.kind;
-    add_entry(rows, (parent, name), Entry { inode, kind })?;
+    add_entry(rows, parent, name, Entry { inode, kind })?;
     Ok(inode)
 }
 
 pub(crate) fn link<R: Rows>(
     rows: &mut R,
     target: Target,
-    (parent, name): (Target, &Name),
+    parent: Target,
+    name: &Name,
     existing: IfExists,
 ) -> Result<OperationResult, R::Error> {
     let parent = directory(rows, parent)?;
@@ -88,7 +91,7 @@ pub(crate) fn link<R: Rows>(
         names_left: links,
     })?;
     if let Some(entry) = entry {
-        remove_entry(rows, (parent, name), entry)?;
+        remove_entry(rows, parent, name, entry)?;
         // The operation does not say whether the sender has the replaced file open, so the sender is queried
         // too.
         drop_link(rows, entry, OpenBySender::Yes)?;
@@ -98,13 +101,14 @@ pub(crate) fn link<R: Rows>(
         FileKind::Directory => attributes.parent = parent,
         _ => attributes.links += 1,
     }
-    add_entry(rows, (parent, name), Entry { inode, kind })?;
+    add_entry(rows, parent, name, Entry { inode, kind })?;
     Ok(OperationResult::found(inode))
 }
 
 pub(crate) fn unlink<R: Rows>(
     rows: &mut R,
-    (parent, name): (Target, &Name),
+    parent: Target,
+    name: &Name,
     held: OpenBySender,
 ) -> Result<OperationResult, R::Error> {
     let parent = directory(rows, parent)?;
@@ -112,7 +116,7 @@ pub(crate) fn unlink<R: Rows>(
     if entry.kind == FileKind::Directory {
         return Err(FsError::IsDirectory.into());
     }
-    remove_entry(rows, (parent, name), entry)?;
+    remove_entry(rows, parent, name, entry)?;
     let inode = entry.inode;
     let last = drop_link(rows, entry, held)?;
     Ok(OperationResult::Removed { inode, last })
@@ -120,7 +124,8 @@ pub(crate) fn unlink<R: Rows>(
 
 pub(crate) fn remove_directory<R: Rows>(
     rows: &mut R,
-    (parent, name): (Target, &Name),
+    parent: Target,
+    name: &Name,
 ) -> Result<OperationResult, R::Error> {
     let parent = directory(rows, parent)?;
     let entry = rows.entry(parent, name)?.ok_or(FsError::NotFound)?;
@@ -128,7 +133,7 @@ pub(crate) fn remove_directory<R: Rows>(
         return Err(FsError::NotDirectory.into());
     }
     require_empty(rows, entry.inode)?;
-    remove_entry(rows, (parent, name), entry)?;
+    remove_entry(rows, parent, name, entry)?;
     // The directory may be the working directory of a process, so all sessions are queried, as for files.
     let inode = entry.inode;
     let last = drop_link(rows, entry, OpenBySender::Yes)?;
@@ -159,7 +164,8 @@ pub(crate) fn require_empty<R: Rows>(rows: &mut R, directory: InodeNumber) -> Re
 /// Adds an entry under an unused name. The caller updates the inode's link count.
 pub(crate) fn add_entry<R: Rows>(
     rows: &mut R,
-    (directory, name): (InodeNumber, &Name),
+    directory: InodeNumber,
+    name: &Name,
     entry: Entry,
 ) -> Result<(), R::Error> {
     rows.set_entry(directory, name, Some(entry));
@@ -172,7 +178,8 @@ pub(crate) fn add_entry<R: Rows>(
 /// Removes an existing entry. The caller updates the inode's link count.
 pub fn remove_entry<R: Rows>(
     rows: &mut R,
-    (directory, name): (InodeNumber, &Name),
+    directory: InodeNumber,
+    name: &Name,
     entry: Entry,
 ) -> Result<(), R::Error> {
     rows.set_entry(directory, name, None);

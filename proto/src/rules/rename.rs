@@ -16,22 +16,24 @@ const WHITEOUT: NewInode = NewInode {
 
 pub(crate) fn rename<R: Rows>(
     rows: &mut R,
-    (from_parent, from_name): (Target, &Name),
-    (to_parent, to_name): (Target, &Name),
+    from_parent: Target,
+    from_name: &Name,
+    to_parent: Target,
+    to_name: &Name,
     mode: RenameMode,
     held: OpenBySender,
 ) -> Result<OperationResult, R::Error> {
-    let from = (directory(rows, from_parent)?, from_name);
-    let to = (directory(rows, to_parent)?, to_name);
-    let moved = rows.entry(from.0, from_name)?.ok_or(FsError::NotFound)?;
-    let other = rows.entry(to.0, to_name)?;
+    let from = directory(rows, from_parent)?;
+    let to = directory(rows, to_parent)?;
+    let moved = rows.entry(from, from_name)?.ok_or(FsError::NotFound)?;
+    let other = rows.entry(to, to_name)?;
     match (mode, other) {
         (RenameMode::NoReplace, Some(_)) => return Err(FsError::Exists.into()),
         (RenameMode::Exchange, None) => return Err(FsError::NotFound.into()),
         (_, None) => rows.account(Accounting::NewName(to_name))?,
         _ => {}
     }
-    require_no_cycle(rows, moved, from.0, to.0)?;
+    require_no_cycle(rows, moved, from, to)?;
     let result = OperationResult::Renamed {
         inode: moved.inode,
         other: other.map(|other| other.inode),
@@ -43,11 +45,11 @@ pub(crate) fn rename<R: Rows>(
             return Ok(result);
         }
         (RenameMode::Exchange, Some(other)) => {
-            require_no_cycle(rows, other, to.0, from.0)?;
-            remove_entry(rows, to, other)?;
-            move_entry(rows, from, to, moved)?;
-            add_entry(rows, from, other)?;
-            settle(rows, other, from.0)?;
+            require_no_cycle(rows, other, to, from)?;
+            remove_entry(rows, to, to_name, other)?;
+            move_entry(rows, from, from_name, to, to_name, moved)?;
+            add_entry(rows, from, from_name, other)?;
+            settle(rows, other, from)?;
         }
         (_, Some(other)) => {
             let held = match (moved.kind, other.kind) {
@@ -59,14 +61,14 @@ pub(crate) fn rename<R: Rows>(
                 (_, FileKind::Directory) => return Err(FsError::IsDirectory.into()),
                 _ => held,
             };
-            remove_entry(rows, to, other)?;
-            move_entry(rows, from, to, moved)?;
+            remove_entry(rows, to, to_name, other)?;
+            move_entry(rows, from, from_name, to, to_name, moved)?;
             drop_link(rows, other, held)?;
         }
-        (_, None) => move_entry(rows, from, to, moved)?,
+        (_, None) => move_entry(rows, from, from_name, to, to_name, moved)?,
     }
     if mode == RenameMode::Whiteout {
-        add_named(rows, from, &WHITEOUT)?;
+        add_named(rows, from, from_name, &WHITEOUT)?;
     }
     Ok(result)
 }
@@ -74,13 +76,15 @@ pub(crate) fn rename<R: Rows>(
 /// Moves an entry to a name that does not exist.
 fn move_entry<R: Rows>(
     rows: &mut R,
-    from: (InodeNumber, &Name),
-    to: (InodeNumber, &Name),
+    from: InodeNumber,
+    from_name: &Name,
+    to: InodeNumber,
+    to_name: &Name,
     moved: Entry,
 ) -> Result<(), R::Error> {
-    remove_entry(rows, from, moved)?;
-    settle(rows, moved, to.0)?;
-    add_entry(rows, to, moved)
+    remove_entry(rows, from, from_name, moved)?;
+    settle(rows, moved, to)?;
+    add_entry(rows, to, to_name, moved)
 }
 
 /// Updates the inode of an entry that has moved to `directory`.

@@ -663,7 +663,8 @@ impl Judge {
         if let Some(kept) = self.unknown_to_thief(&said).filter(|_| status == Some(1)) {
             command += &format!(" --keep {kept}");
             let again = self.command(&command);
-            (status, said) = (again.0, said + &again.1);
+            status = again.0;
+            said = said + &again.1;
         }
         (command, status, said)
     }
@@ -763,7 +764,8 @@ impl Judge {
                 said += &self.command("tls rotate --yes").1;
             }
             let again = self.command(&command);
-            (status, said) = (again.0, said + &again.1);
+            status = again.0;
+            said = said + &again.1;
         }
         self.write();
         if status == Some(0) {

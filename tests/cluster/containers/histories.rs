@@ -206,7 +206,8 @@ impl Judge<'_> {
             let _ = self.site.docker(at, &format!("rm app-{}", volume.name));
             // The other containers may have been refused, and nothing promises them another start.
             if !volume.is_steady || volume.owner == Some(at) {
-                (volume.owner, volume.is_steady) = (None, false);
+                volume.owner = None;
+                volume.is_steady = false;
             }
         }
     }
@@ -266,7 +267,8 @@ impl Judge<'_> {
         match result {
             Ok(()) => {
                 volume.containers.insert(at);
-                (volume.owner, volume.is_steady) = (is_single.then_some(at), false);
+                volume.owner = is_single.then_some(at);
+                volume.is_steady = false;
             }
             Err(error) => {
                 if reaches_cluster {
@@ -376,7 +378,8 @@ impl Judge<'_> {
         if !idle.is_empty() {
             self.site.violate(Rule::Recovers, &format!("{idle:?}"));
         }
-        (self.volumes[0].owner, self.volumes[0].is_steady) = (owner, owner.is_some());
+        self.volumes[0].owner = owner;
+        self.volumes[0].is_steady = owner.is_some();
     }
 
     /// Compares the volumes with the ledger.

@@ -323,7 +323,8 @@ impl Judge<'_> {
                     .push(format!("{mount}: read {size} through a new handle"));
                 let found = fs::read(self.mounts[mount].path(path));
                 same_bytes(Rule::Content, "a new handle", found, &self.expected(path))?;
-                (own.is_cut, own.is_stale) = (false, false);
+                own.is_cut = false;
+                own.is_stale = false;
             }
         }
         Ok(())

@@ -138,7 +138,8 @@ impl Leases {
         tenure: Tenure,
         inode: InodeNumber,
         as_of: u64,
-        (settings, level): (ClusterSettings, u32),
+        settings: ClusterSettings,
+        level: u32,
     ) {
         let now = self.began.elapsed();
         let session = tenure.session;
@@ -146,7 +147,7 @@ impl Leases {
         let mut writes = self.writes.lock();
         let mut table = self.table.lock();
         if let Some(own) = writes.get_mut(&session)
-            && table.grant_write(session, inode, (as_of, Some(as_of)), (&[], as_of), now)
+            && table.grant_write(session, inode, as_of, Some(as_of), &[], as_of, now)
         {
             let terms = WriteTerms {
                 tenure,
@@ -156,7 +157,7 @@ impl Leases {
                 level,
             };
             let granted = [WriteLease { inode, quota: None }];
-            own.granted(LEASE_NUMBER, (&granted, terms), table.next_recall(), now);
+            own.granted(LEASE_NUMBER, &granted, terms, table.next_recall(), now);
         }
     }
 

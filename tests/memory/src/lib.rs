@@ -442,7 +442,7 @@ impl Connection {
             let settings = view.settings().expect("readable");
             self.cluster
                 .leases
-                .grant_write(tenure, inode, as_of, (settings, view.feature_level()));
+                .grant_write(tenure, inode, as_of, settings, view.feature_level());
         }
     }
 

@@ -148,7 +148,8 @@ impl Shell {
             let Some(last) = items.last() else {
                 return directories.release_directory(handle).and(Ok(paths));
             };
-            (offset, detail) = (last.cookie, EntryDetail::Name);
+            offset = last.cookie;
+            detail = EntryDetail::Name;
             let entries = items.iter().filter(|item| !item.name.starts_with(b"."));
             paths.extend(entries.map(|item| format!("{path}/{}", String::from_utf8_lossy(&item.name))));
         }

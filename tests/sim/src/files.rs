@@ -525,7 +525,7 @@ impl Mount {
                     };
                     let copying =
                         self.fs
-                            .copy_range((source.handle, range), (copy.handle, offset), Privileges::Keep);
+                            .copy_range(source.handle, range, copy.handle, offset, Privileges::Keep);
                     match copy.change("copy to", Act::Write, copying).await {
                         // The kernel reads and writes a short remainder.
                         Err(FsError::NotSupported) if offset > 0 => {

@@ -182,7 +182,8 @@ async fn circular_leader_hints_back_off() {
         let mut world = fake.world.lock();
         world.leader = None;
         world.beliefs = vec![Some(1), Some(0), None];
-        (world.discovers, world.calls_streams) = (0, 0);
+        world.discovers = 0;
+        world.calls_streams = 0;
     }
     let pending = tokio::spawn({
         let client = client.clone();

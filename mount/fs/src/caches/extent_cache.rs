@@ -137,7 +137,9 @@ impl ExtentCache {
         self.extents = BTreeMap::new();
         self.known = BTreeMap::new();
         self.chunk_ends = HashMap::new();
-        (self.dense_chunk_bytes, self.unchanged_since, self.newest) = (None, self.version, 0..0);
+        self.dense_chunk_bytes = None;
+        self.unchanged_since = self.version;
+        self.newest = 0..0;
         self.update_count();
     }
 
@@ -385,7 +387,8 @@ impl ExtentCache {
         let (mut from, mut to) = (range.start, range.end);
         for (start, end) in touching.into_iter().filter(|(_, end)| *end >= range.start) {
             self.known.remove(&start);
-            (from, to) = (from.min(start), to.max(end));
+            from = from.min(start);
+            to = to.max(end);
         }
         self.known.insert(from, to);
     }

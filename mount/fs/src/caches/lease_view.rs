@@ -471,7 +471,8 @@ impl LeaseView {
         lease: LeaseNumber,
         directory: InodeNumber,
         name: &Name,
-        (inode, kind): (InodeNumber, FileKind),
+        inode: InodeNumber,
+        kind: FileKind,
     ) -> bool {
         let names = self.directories.get(&directory);
         let state = names.map(|names| names.peek(name));

@@ -21,7 +21,8 @@ impl<C: Cluster> Committer<C> {
     pub(crate) async fn write(
         self: &Arc<Self>,
         file: &Arc<OpenFile<Put<C>>>,
-        (offset, data): (u64, Bytes),
+        offset: u64,
+        data: Bytes,
         is_direct: bool,
         privileges: Privileges,
         page_write: Option<PageWrite>,
@@ -70,7 +71,7 @@ impl<C: Cluster> Committer<C> {
             return Ok(());
         }
         let size_before = open_inode.size();
-        Box::pin(self.write_through(file, (offset, data), privileges)).await?;
+        Box::pin(self.write_through(file, offset, data, privileges)).await?;
         note_pages(&mut open_inode.state.lock(), size_before);
         Ok(())
     }
@@ -90,7 +91,7 @@ impl<C: Cluster> Committer<C> {
         // The kernel writes pages back through the handle that was mapped last, whoever has modified them.
         self.mount.open.require_fresh_pages(open_inode.inode)?;
         if !may_buffer {
-            return Box::pin(self.write_through(file, (offset, data), Privileges::Keep)).await;
+            return Box::pin(self.write_through(file, offset, data, Privileges::Keep)).await;
         }
         let is_ample = self.write_back.space_for(open_inode.inode) == Space::Ample;
         self.buffer(open_inode, |state| {

@@ -89,7 +89,8 @@ impl<C: Cluster> Committer<C> {
             let requester = Requester::Handle(file, WriteKind::Append);
             interruptible(self.mount.send_unbuffered(
                 open_inode,
-                (0, part),
+                0,
+                part,
                 Source::Append(privileges),
                 requester,
             ))

@@ -23,7 +23,8 @@ impl<C: Cluster> Committer<C> {
     pub(super) async fn write_through(
         self: &Arc<Self>,
         file: &Arc<OpenFile<Put<C>>>,
-        (offset, data): (u64, Bytes),
+        offset: u64,
+        data: Bytes,
         privileges: Privileges,
     ) -> Result<(), FsError> {
         let open_inode = &file.open_inode;

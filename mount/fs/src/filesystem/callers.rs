@@ -80,7 +80,7 @@ impl<C: Cluster> Filesystem<C> {
         parent: InodeNumber,
         name: &[u8],
     ) -> Result<(), FsError> {
-        self.require_guarding_lock((parent, name), None, process).await?;
+        self.require_guarding_lock(parent, name, None, process).await?;
         if self.mount.open.has_any_fenced()
             && let Some(found) = unless_rejected(
                 Box::pin(
@@ -106,7 +106,8 @@ impl<C: Cluster> Filesystem<C> {
     /// and `db.tmp` too, which now belong to its next holder.
     pub(super) async fn require_guarding_lock(
         &self,
-        (directory, name): (InodeNumber, &[u8]),
+        directory: InodeNumber,
+        name: &[u8],
         reopened: Option<InodeNumber>,
         process: impl FnOnce() -> u32 + Send,
     ) -> Result<(), FsError> {

@@ -217,7 +217,7 @@ impl<C: Cluster> Filesystem<C> {
                     arrived_at: Instant::now(),
                 });
                 self.committer
-                    .write(&file, (offset, data), is_direct, privileges, page_write)
+                    .write(&file, offset, data, is_direct, privileges, page_write)
                     .await?;
             }
         }
@@ -430,8 +430,10 @@ impl<C: Cluster> Filesystem<C> {
     /// [`FsError::InvalidArgument`] if the ranges overlap.
     pub async fn copy_range(
         &self,
-        (from, range): (Handle, FileRange),
-        (to, to_offset): (Handle, u64),
+        from: Handle,
+        range: FileRange,
+        to: Handle,
+        to_offset: u64,
         privileges: Privileges,
     ) -> Result<u64, FsError> {
         let source = self.locks.file_of_request(from)?;

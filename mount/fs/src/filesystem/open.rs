@@ -222,7 +222,7 @@ impl<C: Cluster> Filesystem<C> {
             Box::pin(interruptible(self.mount.validate())).await?;
         }
         if let Some((parent, name)) = self.recovery().name_of(open_inode.inode) {
-            self.require_guarding_lock((parent, name.as_bytes()), Some(open_inode.inode), || process)
+            self.require_guarding_lock(parent, name.as_bytes(), Some(open_inode.inode), || process)
                 .await?;
         }
         if open_inode.is_conflicting() {
@@ -291,7 +291,7 @@ impl<C: Cluster> Filesystem<C> {
     ) -> Result<(Attributes, Opened), FsError> {
         self.mount.recent_lookups.forget_existing(caller);
         let entry_name = Name::new(name.to_vec())?;
-        self.require_guarding_lock((parent, name), None, || flags.process)
+        self.require_guarding_lock(parent, name, None, || flags.process)
             .await?;
         let stays_in_place = self.write_back.diverted().watch(parent);
         let mut inode = new.inode(NewKind::File);
@@ -330,7 +330,7 @@ impl<C: Cluster> Filesystem<C> {
         };
         stays_in_place()?;
         // The creation itself may have waited out the absence.
-        self.require_guarding_lock((parent, name), None, || flags.process)
+        self.require_guarding_lock(parent, name, None, || flags.process)
             .await?;
         let attributes = entry_of(&made?)?;
         // The kernel may cache the name and later open the file without a lookup.

@@ -70,7 +70,8 @@ impl<Put> OpenFiles<Put> {
             return Err(FsError::Io);
         }
         let mut history = file.history.lock();
-        (history.is_unchecked, history.is_outdated) = (false, false);
+        history.is_unchecked = false;
+        history.is_outdated = false;
         if history.is_fenced {
             Err(FsError::Io)
         } else {
@@ -191,7 +192,9 @@ impl<Put> OpenFiles<Put> {
         let Ok(locked) = self.get(handle) else { return };
         {
             let mut history = locked.history.lock();
-            (history.is_strict, history.locker, history.is_outdated) = (true, Some(process), false);
+            history.is_strict = true;
+            history.locker = Some(process);
+            history.is_outdated = false;
             history.has_excluded |= mode == LockMode::Exclusive;
         }
         {

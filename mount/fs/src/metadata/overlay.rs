@@ -144,7 +144,8 @@ impl<C: Cluster> Overlay<'_, C> {
             }
             predicted.ctime = predicted.ctime.max(attributes.ctime);
             predicted.content_version = attributes.content_version;
-            (predicted.size, predicted.allocated_bytes) = (attributes.size, attributes.allocated_bytes);
+            predicted.size = attributes.size;
+            predicted.allocated_bytes = attributes.allocated_bytes;
         }
         *attributes = predicted;
     }

@@ -117,7 +117,8 @@ impl<C: Cluster> Snapshots<C> {
             if above.inode == inode || !may_pass {
                 return Err(FsError::AccessDenied);
             }
-            (inode, parent) = (above.inode, above.parent);
+            inode = above.inode;
+            parent = above.parent;
         }
         Ok(())
     }
@@ -163,7 +164,8 @@ impl<C: Cluster> Snapshots<C> {
         top: InodeNumber,
         path: &[(Name, InodeNumber)],
         wanted: u16,
-        (uid, is_in_group): (Option<u32>, impl Fn(u32) -> bool + Sync),
+        uid: Option<u32>,
+        is_in_group: impl Fn(u32) -> bool + Sync,
     ) -> Result<(), FsError> {
         let mut directory = None;
         let names = path.iter().map(|(name, inode)| (Some(name), *inode));

@@ -127,10 +127,12 @@ impl<C: Cluster> Leases<C> {
         &self,
         parent: InodeNumber,
         name: &Name,
-        inode: (InodeNumber, FileKind),
+        inode: InodeNumber,
+        kind: FileKind,
     ) -> Duration {
         let lease = self.cluster.lease();
-        let lease = lease.filter(|(_, number)| self.lock().view.covers_name(*number, parent, name, inode));
+        let lease =
+            lease.filter(|(_, number)| self.lock().view.covers_name(*number, parent, name, inode, kind));
         lease.map_or(Duration::ZERO, |(left, _)| left)
     }
 

@@ -232,10 +232,12 @@ impl LockTable {
         }
         if self.survives(inode, before, session) {
             state.held().transfer(before, session);
-            (state.session, state.manager) = (session, LockManager::Unknown);
+            state.session = session;
+            state.manager = LockManager::Unknown;
         } else {
             *state.held() = Locks::default();
-            (state.session, state.manager) = (session, LockManager::Cluster);
+            state.session = session;
+            state.manager = LockManager::Cluster;
         }
         true
     }

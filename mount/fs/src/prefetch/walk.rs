@@ -221,7 +221,9 @@ impl Walk {
             Some(Expected { cost, .. }) if is_available => {
                 self.window += 2 * cost;
                 self.credit += 3 * cost;
-                (self.misses, self.returns, self.consumed) = (0, 0, self.consumed + cost);
+                self.misses = 0;
+                self.returns = 0;
+                self.consumed = self.consumed + cost;
                 self.is_due |= self.consumed >= self.window.min(window_max) / 4;
             }
             None if self.path.is_empty() => {}
@@ -237,7 +239,8 @@ impl Walk {
                     half @ WINDOW_MIN.. if !is_in_new_tree => half,
                     _ => 0,
                 };
-                (self.window, self.credit) = (kept.max(granted), self.credit.max(granted));
+                self.window = kept.max(granted);
+                self.credit = self.credit.max(granted);
                 if expected.is_some() && is_attempt {
                     // The prefetch was refused or has expired, and so may the others.
                     self.expected.clear();
@@ -246,7 +249,8 @@ impl Walk {
                 self.is_due = self.window > 0;
             }
         }
-        (self.window, self.credit) = (self.window.min(window_max), self.credit.min(window_max));
+        self.window = self.window.min(window_max);
+        self.credit = self.credit.min(window_max);
         if self.is_due {
             self.consumed = 0;
         }

@@ -43,7 +43,8 @@ impl Base {
     /// moved here.
     pub fn writer_opened(&mut self) {
         if self.writers == 0 {
-            (self.last_own, self.is_shared) = (None, false);
+            self.last_own = None;
+            self.is_shared = false;
         }
         self.writers += 1;
     }

@@ -195,7 +195,8 @@ impl HandleFailures {
 
     pub(crate) fn report_to_sync(&self) -> Result<(), FsError> {
         self.report(|loss, seen| {
-            (loss.reported_by, seen.by_sync) = (ReportedBy::Sync, loss.number);
+            loss.reported_by = ReportedBy::Sync;
+            seen.by_sync = loss.number;
             true
         })
     }

@@ -235,7 +235,8 @@ impl<Put> PendingWrites<Put> {
         let packs = self.buffer.seal_all();
         if let Route::Queued(queued) = &mut self.route {
             let last = Through::Pack(self.buffer.last_sequence());
-            (queued.through, queued.acknowledged) = (queued.through.min(last), queued.acknowledged.min(last));
+            queued.through = queued.through.min(last);
+            queued.acknowledged = queued.acknowledged.min(last);
         }
         packs
     }
@@ -316,7 +317,8 @@ impl<Put> PendingWrites<Put> {
     /// Returns the committed `attributes` with the effect of the pending changes.
     pub fn applied_to(&self, mut attributes: Attributes) -> Attributes {
         if self.buffer.truncation().is_some() {
-            (attributes.size, attributes.allocated_bytes) = (0, 0);
+            attributes.size = 0;
+            attributes.allocated_bytes = 0;
         }
         if !self.is_clean() {
             let held_bytes = self.held_bytes();
@@ -375,7 +377,9 @@ impl<Put> PendingWrites<Put> {
             size,
             are_appends,
         });
-        (queued.through, queued.size, queued.are_appends) = (through, size, are_appends);
+        queued.through = through;
+        queued.size = size;
+        queued.are_appends = are_appends;
         if waiting == Waiting::Nobody {
             queued.acknowledged = through;
         }
@@ -579,8 +583,11 @@ impl<Put> PendingWrites<Put> {
     fn note_settled(&mut self) {
         self.awaiting_space = None;
         if self.is_clean() {
-            (self.mtime, self.privileges) = (None, Privileges::Keep);
-            (self.dirty_since, self.locked_in, self.unadmitted_from) = (None, None, None);
+            self.mtime = None;
+            self.privileges = Privileges::Keep;
+            self.dirty_since = None;
+            self.locked_in = None;
+            self.unadmitted_from = None;
             self.is_conflicting = false;
         }
     }
@@ -607,7 +614,8 @@ impl<Put> PendingWrites<Put> {
     /// free space.
     pub fn await_space(&mut self, awaiting: AwaitingSpace) {
         self.awaiting_space.get_or_insert(awaiting).error = awaiting.error;
-        (self.route, self.entered_through) = (Route::Direct, 0);
+        self.route = Route::Direct;
+        self.entered_through = 0;
         if awaiting.error == FsError::NoSpace {
             // Failed puts must be repeated, and the others would occupy space meanwhile.
             self.puts.clear();

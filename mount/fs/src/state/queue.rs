@@ -293,7 +293,8 @@ impl<File> WriteBackQueue<File> {
         &mut self,
         view: &LeaseView,
         growth: Allowance,
-        (allowance, entries_max): (Allowance, usize),
+        allowance: Allowance,
+        entries_max: usize,
     ) -> bool {
         if !self.is_based_on(view) {
             self.expose_all();

@@ -52,7 +52,8 @@ impl Default for SpaceReports {
 impl SpaceReports {
     pub(crate) fn take(&self, report: &Report<'_>) {
         let state = &mut *self.0.lock();
-        (state.disks_are_tight, state.has_quotas) = (report.disks_are_tight, report.has_quotas);
+        state.disks_are_tight = report.disks_are_tight;
+        state.has_quotas = report.has_quotas;
         for inode in report.ample {
             state.ample.insert(*inode, Instant::now());
         }

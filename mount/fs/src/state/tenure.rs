@@ -159,7 +159,8 @@ impl Tenures {
         if tenure != current {
             let last_contact = state.period.0.lock().last_contact;
             freeze();
-            (state.current, state.needs_validation) = (Some(tenure), true);
+            state.current = Some(tenure);
+            state.needs_validation = true;
             let ended = std::mem::take(&mut state.period);
             state.period.0.lock().last_contact = last_contact;
             state.ended.push(Arc::downgrade(&ended));
@@ -204,7 +205,8 @@ impl Tenures {
             during: began..now,
             ended_at,
         });
-        (wait.during.end, wait.ended_at) = (now, ended_at);
+        wait.during.end = now;
+        wait.ended_at = ended_at;
     }
 
     pub(crate) fn wait_of(&self, thread: ThreadId) -> Option<Wait> {

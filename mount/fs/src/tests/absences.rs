@@ -118,7 +118,7 @@ async fn every_route_is_checked() {
             "truncate" => one.set_attributes(file, None, shorten).await.map(drop),
             "punch" => one.allocate(handle, range, punch, Privileges::Keep).await,
             "copy" => one
-                .copy_range((source, range), (handle, 0), Privileges::Keep)
+                .copy_range(source, range, handle, 0, Privileges::Keep)
                 .await
                 .map(drop),
             "unlink" => one.unlink(ROOT, b"log").await,

@@ -257,7 +257,7 @@ async fn lock_without_space_fails_with_enospc() {
     assert_eq!(held::close(&mount, handle).await, Err(FsError::NoSpace));
 }
 
-fn of_bytes(process: u64, mode: LockMode, (first, last): (u64, u64)) -> WantedLock {
+fn of_bytes(process: u64, mode: LockMode, first: u64, last: u64) -> WantedLock {
     WantedLock {
         range: LockRange::new(first, last).unwrap(),
         mode,
@@ -297,7 +297,7 @@ async fn interrupted_waiter_leaves_restarted_lock() {
 async fn interrupted_upgrade_keeps_shared_lock() {
     let cluster = MemoryCluster::new();
     let [(one, first), (other, second)] = open_on_two(&cluster).await;
-    let [shared, wanted] = [LockMode::Shared, LockMode::Exclusive].map(|mode| of_bytes(1, mode, (0, 9)));
+    let [shared, wanted] = [LockMode::Shared, LockMode::Exclusive].map(|mode| of_bytes(1, mode, 0, 9));
     one.locks().lock(first, shared, false).await.unwrap();
     other.locks().lock(second, shared, false).await.unwrap();
     let mut waiting = Box::pin(one.locks().lock(first, wanted, true));
@@ -324,13 +324,13 @@ async fn downgrade_wakes_earlier_waiter() {
         let locks = fs.locks().clone();
         tokio::spawn(async move { locks.lock(handle, wanted, true).await })
     };
-    let blocker = of_bytes(2, LockMode::Exclusive, (1, 1));
-    for held in [of_bytes(1, LockMode::Exclusive, (0, 0)), blocker] {
+    let blocker = of_bytes(2, LockMode::Exclusive, 1, 1);
+    for held in [of_bytes(1, LockMode::Exclusive, 0, 0), blocker] {
         lock(held).await.unwrap().unwrap();
     }
-    let reader = lock(of_bytes(3, LockMode::Shared, (0, 0)));
+    let reader = lock(of_bytes(3, LockMode::Shared, 0, 0));
     settle().await;
-    let downgrade = lock(of_bytes(1, LockMode::Shared, (0, 1)));
+    let downgrade = lock(of_bytes(1, LockMode::Shared, 0, 1));
     settle().await;
     fs.locks()
         .unlock(handle, blocker.owner, blocker.range)
@@ -349,9 +349,9 @@ async fn downgrade_wakes_earlier_waiter() {
 async fn downgrade_commits_written_data() {
     let cluster = MemoryCluster::new();
     let [(one, first), (other, second)] = open_on_two(&cluster).await;
-    let [shared, wanted] = [LockMode::Shared, LockMode::Exclusive].map(|mode| of_bytes(1, mode, (0, 9)));
+    let [shared, wanted] = [LockMode::Shared, LockMode::Exclusive].map(|mode| of_bytes(1, mode, 0, 9));
     // A lock of the other mount prevents a delegation.
-    let elsewhere = of_bytes(1, LockMode::Shared, (10, 10));
+    let elsewhere = of_bytes(1, LockMode::Shared, 10, 10);
     other.locks().lock(second, elsewhere, false).await.unwrap();
     one.locks().lock(first, wanted, true).await.unwrap();
     write(&one, first, 0, b"new").await;

@@ -381,7 +381,7 @@ impl World {
                 }
                 let range = FileRange { offset, length };
                 let copied = self.mounts[copy.mount]
-                    .copy_range((source.handle, range), (copy.handle, to_offset), Privileges::Keep)
+                    .copy_range(source.handle, range, copy.handle, to_offset, Privileges::Keep)
                     .await;
                 let expected = model_read(&self.files[source.file], offset, length as u32).to_vec();
                 let Ok(copied) = copied else {

@@ -33,7 +33,7 @@ async fn copy_includes_earlier_writes_and_moves_no_bytes() {
     }
     let (_, copy) = create(&fs, "copy").await;
     write(&fs, copy, 0, b"before").await;
-    let share = |from, to| fs.copy_range((source, from), (copy, to), Privileges::Keep);
+    let share = |from, to| fs.copy_range(source, from, copy, to, Privileges::Keep);
     assert_eq!(share(range(10, u64::MAX >> 2), 6).await, Ok((3 << 20) - 10));
     let puts = cluster.puts.load(std::sync::atomic::Ordering::Relaxed);
     assert_eq!(puts, 3, "only the content of the source was put");

@@ -206,7 +206,7 @@ async fn copy_in_pieces_shares() {
     let puts = cluster.puts.load(SeqCst);
     for offset in [0, MIB] {
         let range = FileRange { offset, length: MIB };
-        let copied = one.copy_range((source, range), (copy, offset), Privileges::Keep);
+        let copied = one.copy_range(source, range, copy, offset, Privileges::Keep);
         assert_eq!(copied.await, Ok(MIB));
     }
     close(&one, copy).await.unwrap();

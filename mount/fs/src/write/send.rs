@@ -217,7 +217,8 @@ impl<C: Cluster> Mount<C> {
     pub(crate) async fn send_unbuffered(
         &self,
         open_inode: &OpenInode<C>,
-        (offset, data): (u64, Bytes),
+        offset: u64,
+        data: Bytes,
         source: Source,
         requester: Requester<'_, C>,
     ) -> Result<(), FsError> {

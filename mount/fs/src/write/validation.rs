@@ -167,7 +167,8 @@ impl<C: Cluster> Mount<C> {
         let open_inodes = self.open.open_inodes_with_closed();
         for file in &writers {
             let mut history = file.history.lock();
-            (history.was_absent, history.is_unchecked) = (true, true);
+            history.was_absent = true;
+            history.is_unchecked = true;
             history.is_outdated |= changed.contains(&file.open_inode.inode);
         }
         let mut fenced = BTreeSet::new();

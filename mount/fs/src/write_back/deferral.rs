@@ -117,7 +117,8 @@ impl<C: Cluster> WriteBack<C> {
             bytes: 0,
             inodes: creates.into(),
         };
-        if !queue.accepts(view, growth, self.queue_limits(&terms)?) {
+        let (allowance, entries_max) = self.queue_limits(&terms)?;
+        if !queue.accepts(view, growth, allowance, entries_max) {
             return None;
         }
         // Defer links only to uncommitted files. If this mount were evicted, another mount would not see a
@@ -574,7 +575,7 @@ impl<C: Cluster> WriteBack<C> {
             // limit.
             allowance = terms.allowance;
         }
-        let is_taken = queue.accepts(view, growth, (allowance, entries_max))
+        let is_taken = queue.accepts(view, growth, allowance, entries_max)
             && state.base.frozen().is_none()
             && state.pending().may_defer()
             && (waiting == Waiting::Caller || !is_locked())

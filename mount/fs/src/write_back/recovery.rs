@@ -130,7 +130,9 @@ impl<C: Cluster> RecoveryDirectory<C> {
     /// Adapts `inode` to a mount token with a fixed owner, which permits no other owner and no set-ID bits.
     fn permitted(&self, mut inode: NewInode) -> NewInode {
         if let Some(owner) = self.mount.cluster.scope().and_then(|scope| scope.owner) {
-            (inode.uid, inode.gid, inode.mode) = (owner.uid, owner.gid, inode.mode & 0o1777);
+            inode.uid = owner.uid;
+            inode.gid = owner.gid;
+            inode.mode = inode.mode & 0o1777;
         }
         inode
     }
@@ -247,7 +249,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
                     None => !places.is_empty(),
                 };
                 let reader = if is_owners { seen.uid } else { 0 };
-                let draft = self.create_copy(seen, (parent, &name), reader, recovery).await?;
+                let draft = self.create_copy(seen, parent, &name, reader, recovery).await?;
                 let missing = self.fill(draft.inode, &written, source.as_ref()).await?;
                 let doubtful = describe(damaged(&recovery.damage, &written.packs), DAMAGED);
                 let flaws: Vec<String> = missing.into_iter().chain(doubtful).collect();
@@ -488,7 +490,8 @@ impl<C: Cluster> RecoveryDirectory<C> {
     async fn create_copy(
         &self,
         seen: &Attributes,
-        (parent, name): (InodeNumber, &Name),
+        parent: InodeNumber,
+        name: &Name,
         reader: u32,
         recovery: &mut Recovery,
     ) -> Result<Draft, FsError> {

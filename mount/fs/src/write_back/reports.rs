@@ -49,7 +49,8 @@ impl Reports {
         }
         self.affected
             .extend(inodes.into_iter().map(|inode| (inode, (time, false))));
-        (self.is_due_at_unmount, self.is_due_at_sync_all) = (true, true);
+        self.is_due_at_unmount = true;
+        self.is_due_at_sync_all = true;
         self.has_unreported.set(true);
     }
 

@@ -137,7 +137,9 @@ impl<C: Cluster> WriteBack<C> {
             let saved = files
                 .into_iter()
                 .filter_map(|(inode, file)| Some((inode, (file, contents.data.get(&inode)?.extent()))));
-            (extent.last, extent.files, extent.unrestored) = (last, saved.collect(), None);
+            extent.last = last;
+            extent.files = saved.collect();
+            extent.unrestored = None;
         }
     }
 
@@ -177,7 +179,9 @@ impl<C: Cluster> WriteBack<C> {
                 if let Some(Unborn { new, .. }) = recovery.unborn.get_mut(&after.inode) {
                     // The copy has no ACL, which may have denied what the other bits grant.
                     let mask = if after.xattr_count > 0 { !0o077 } else { !0 };
-                    (new.mode, new.uid, new.gid) = (after.mode & mask, after.uid, after.gid);
+                    new.mode = after.mode & mask;
+                    new.uid = after.uid;
+                    new.gid = after.gid;
                 }
                 if after.links == 0 {
                     recovery.unborn.remove(&after.inode);

@@ -102,7 +102,7 @@ fn syncfs_and_the_sync_attribute_commit_open_files() {
     let adapter = FuseAdapter::new(filesystem, Duration::ZERO, Arc::default(), runtime);
     let ended = KernelSession::open(device.into(), Access::Everyone)
         .unwrap()
-        .serve(adapter, (directory.path().to_owned(), 0))
+        .serve(adapter, directory.path().to_owned(), 0)
         .unwrap();
     let root = c_path(directory.path());
     let mut file = File::create(directory.path().join("file")).unwrap();

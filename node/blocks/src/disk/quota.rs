@@ -198,7 +198,8 @@ impl Quota {
             self.measure();
         }
         let mut state = self.state.lock();
-        (state.refreshed_at, state.is_refreshing) = (Some(Instant::now()), false);
+        state.refreshed_at = Some(Instant::now());
+        state.is_refreshing = false;
     }
 
     /// Releases the reserve and determines the free space. The caller holds [`MEASURING`] exclusively.
@@ -227,7 +228,8 @@ impl Quota {
             (Some(_), None) => tracing::info!("the data directory is no longer near a filesystem quota"),
             _ => {}
         }
-        (state.free_bytes, state.refreshed_at) = (free_bytes, Some(Instant::now()));
+        state.free_bytes = free_bytes;
+        state.refreshed_at = Some(Instant::now());
     }
 
     fn commit(&self) {

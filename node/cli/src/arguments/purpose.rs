@@ -42,7 +42,8 @@ impl<'a> Purpose<'a> {
     pub fn of(mut command: &'a Command, mut matches: &ArgMatches) -> Purpose<'a> {
         let mut words = Vec::new();
         while let Some((name, inner)) = matches.subcommand() {
-            (command, matches) = (command.find_subcommand(name).unwrap_or(command), inner);
+            command = command.find_subcommand(name).unwrap_or(command);
+            matches = inner;
             words.push(name);
         }
         let is_typed = |id: &&clap::Id| matches.value_source(id.as_str()) == Some(ValueSource::CommandLine);

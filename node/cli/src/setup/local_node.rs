@@ -341,7 +341,8 @@ pub fn wait_until_ready(service: &Service) -> anyhow::Result<()> {
         let status = query::<StatusReport>(&node, "/status").ok();
         let now_applied = status.as_ref().and_then(|status| status.applied_index);
         if now_applied > applied {
-            (applied, since) = (now_applied, Instant::now());
+            applied = now_applied;
+            since = Instant::now();
         }
         if since.elapsed() > EXPLAIN_AFTER && !std::mem::replace(&mut has_explained, true) {
             say_aside!("waiting for the node: {reason}");

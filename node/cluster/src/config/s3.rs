@@ -21,7 +21,8 @@ impl S3Config {
         address: Option<String>,
         listen: Option<String>,
         domains: Option<Vec<String>>,
-        (http, listen_http): (&str, SocketAddr),
+        http: &str,
+        listen_http: SocketAddr,
         names: &mut ListenerNames,
     ) -> Result<Option<S3Config>, ConfigError> {
         let Some(mut address) = address else {

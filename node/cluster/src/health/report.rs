@@ -42,7 +42,11 @@ impl HealthMonitor {
             probe_interval_ms: whole_ms(self.interval),
             peers: self.peer_reports(now),
             nodes,
-            views: merged.views.iter().map(view_report).collect(),
+            views: merged
+                .views
+                .iter()
+                .map(|(observer, view)| view_report(observer, view))
+                .collect(),
             clock: self.clock.report(),
         }
     }
@@ -127,7 +131,7 @@ fn node_report(merged: &Merged, member: NodeId) -> NodeReport {
     }
 }
 
-fn view_report((observer, view): (&NodeId, &View)) -> ViewReport {
+fn view_report(observer: &NodeId, view: &View) -> ViewReport {
     let result = |result: &ProbeResult| BeliefReport {
         slot: result.subject.slot,
         state: result.state,

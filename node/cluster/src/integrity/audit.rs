@@ -223,7 +223,8 @@ impl Auditor {
                 alike.map(|(node, _)| node.slot).collect()
             };
             if let Some(report) = self.last.lock().as_mut() {
-                (report.same, report.different) = (slots(true), slots(false));
+                report.same = slots(true);
+                report.different = slots(false);
                 report.outcome = (is_over || outcome == AuditOutcome::Agreed).then_some(outcome);
             }
             if is_over {

@@ -27,7 +27,8 @@ pub struct LostChunks {
 impl LostChunks {
     /// Adds the reports of the other `members` to the `ids` that the node `own` has found itself.
     pub fn combine(
-        (own, ids): (NodeId, BTreeSet<ChunkId>),
+        own: NodeId,
+        ids: BTreeSet<ChunkId>,
         members: &[MemberState],
         placement: &PlacementSnapshot,
     ) -> LostChunks {

@@ -577,7 +577,8 @@ impl SpaceMonitor {
         }
         self.context.placement.view.update(node, |known| {
             if known.space.is_none_or(|(other, _)| other <= at) {
-                (known.space, known.feature_level) = (Some((at, space)), status.feature_level);
+                known.space = Some((at, space));
+                known.feature_level = status.feature_level;
                 known.is_cluster_full = status.cluster_full;
             }
         });

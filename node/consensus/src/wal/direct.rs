@@ -78,7 +78,9 @@ impl DirectWriter {
     pub fn follow(&mut self, path: &Path, end: u64) -> io::Result<()> {
         let (file, last) = open_at(path, end)?;
         self.length = file.metadata()?.len();
-        (self.file, self.end, self.written) = (file, end, end);
+        self.file = file;
+        self.end = end;
+        self.written = end;
         self.blocks.clear();
         self.blocks.push(last);
         Ok(())
@@ -120,7 +122,8 @@ impl DirectWriter {
             let (now, later) = left.split_at(left.len().min(BLOCK_BYTES - from));
             block.0[from..from + now.len()].copy_from_slice(now);
             block.0[from + now.len()..].fill(0);
-            (left, from) = (later, 0);
+            left = later;
+            from = 0;
         }
         // SAFETY: the blocks are not touched until the write is done, not even if this future is dropped:
         // `Drop` of the ring waits for the kernel, and the ring is dropped before them.

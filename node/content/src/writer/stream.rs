@@ -85,7 +85,8 @@ impl SegmentWriter {
         for chunk in chunks.iter().take(RECORDS_TOGETHER_MAX) {
             if open.fits(CHUNK_BYTES_MAX) {
                 let (layout, head) = open.next_record(chunk);
-                (open.end, open.records) = (layout.end(), open.records + 1);
+                open.end = layout.end();
+                open.records = open.records + 1;
                 records.push((chunk, layout, head));
             }
         }

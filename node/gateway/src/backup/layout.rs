@@ -135,7 +135,8 @@ impl Extents<'_> {
             }
             let query = Query::extents(self.file.inode, from, size, EXTENTS_REPLY_MAX);
             let page = access.query(query).await?;
-            (self.page, self.known_to) = (page.extents.into(), page.known_to);
+            self.page = page.extents.into();
+            self.known_to = page.known_to;
         }
     }
 }

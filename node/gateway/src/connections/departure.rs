@@ -55,7 +55,8 @@ pub(super) fn is_upload(head: &Parts, prefixes: &[&str]) -> bool {
 /// keeps `permit`.
 pub(super) fn outlive<Handling: Future<Output = Response> + Send + 'static>(
     mut head: Parts,
-    (arrival, is_upload): (Arrival, bool),
+    arrival: Arrival,
+    is_upload: bool,
     connection: Arc<Activity>,
     permit: OwnedSemaphorePermit,
     handle: impl FnOnce(Parts) -> Handling,

@@ -296,10 +296,10 @@ async fn serve_stream(
                 .then(|| (activity.arrival(), departure::is_upload(&head, upload_prefixes)));
             let (guard, router, activity) = (activity.request(), router.clone(), Arc::clone(&activity));
             let connection = Arc::clone(&activity);
-            let handle = move |head| respond(head, body, router, (activity, guard), timeouts);
+            let handle = move |head| respond(head, body, router, activity, guard, timeouts);
             let responding = match (permit.and_then(Result::ok), arrival) {
-                (Some(permit), Some(arrival)) => {
-                    departure::outlive(head, arrival, connection, permit, handle).left_future()
+                (Some(permit), Some((arrival, is_upload))) => {
+                    departure::outlive(head, arrival, is_upload, connection, permit, handle).left_future()
                 }
                 _ => handle(head).right_future(),
             };
@@ -352,7 +352,8 @@ async fn respond(
     mut head: Parts,
     body: Body,
     mut router: Router,
-    (activity, guard): (Arc<Activity>, RequestGuard),
+    activity: Arc<Activity>,
+    guard: RequestGuard,
     timeouts: ClientTimeouts,
 ) -> Response {
     head.extensions.insert(activity);

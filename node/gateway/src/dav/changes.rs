@@ -80,7 +80,7 @@ impl Call {
         let required = guard.requirements(&entry, PathUse::Adds)?;
         let made = self
             .access
-            .create(&parent, entry.name(), (NewKind::Directory, mode), required);
+            .create(&parent, entry.name(), NewKind::Directory, mode, required);
         match fs_result(made.await)? {
             Ok(made) => Ok((
                 StatusCode::CREATED,

@@ -223,7 +223,7 @@ impl Call {
                     then.push(take);
                     let made = self
                         .access
-                        .create(&parent, entry.name(), (NewKind::File, None), then);
+                        .create(&parent, entry.name(), NewKind::File, None, then);
                     fs_result(made.await)?.map(|_| StatusCode::CREATED)
                 }
             };

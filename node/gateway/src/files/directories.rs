@@ -193,7 +193,8 @@ async fn provide(
         let made = access.create(
             &nearest,
             path[existing].clone(),
-            (NewKind::Directory, mode),
+            NewKind::Directory,
+            mode,
             Vec::new(),
         );
         if let Some(made) = unless_outdated(made.await)?.filter(|_| is_last) {

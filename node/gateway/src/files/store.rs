@@ -319,7 +319,8 @@ impl Upload {
                 return Err(exists(&self.path));
             }
             locate::require_file(&self.access, self.path.names(), found).await?;
-            (new_file.uid, new_file.gid) = (found.uid, found.gid);
+            new_file.uid = found.uid;
+            new_file.gid = found.gid;
             new_file.mode = found.mode & KEPT_MODE_BITS;
             attributes =
                 kept_attributes(if_present(self.access.xattrs_to_keep(found).await)?.unwrap_or_default());

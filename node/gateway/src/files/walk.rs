@@ -382,7 +382,8 @@ impl Descendants {
             let Some((path, directory)) = self.left.pop() else {
                 return Ok(None);
             };
-            (self.above, self.entries) = (path, Entries::of(directory));
+            self.above = path;
+            self.entries = Entries::of(directory);
         }
     }
 }

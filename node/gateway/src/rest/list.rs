@@ -90,7 +90,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, ApiError>
     let (page, next) = match parameters.sort {
         Some(sort) => {
             let (entries, total) =
-                sorted_page(&access, (directory.inode, path), sort, &parameters, deadline).await?;
+                sorted_page(&access, directory.inode, path, sort, &parameters, deadline).await?;
             let end = parameters.offset + entries.len();
             headers.insert(TOTAL_COUNT, HeaderValue::from(total));
             let next = (end < total && end <= OFFSET_MAX).then(|| end.to_string());
@@ -256,7 +256,8 @@ struct Named {
 /// 503 if reading the directory does not finish by `deadline`.
 async fn sorted_page(
     access: &Access,
-    (inode, path): (InodeNumber, Vec<u8>),
+    inode: InodeNumber,
+    path: Vec<u8>,
     sort: Sort,
     parameters: &ListParameters,
     deadline: Instant,
@@ -392,7 +393,8 @@ impl ListParameters {
                     directory.push(b'/');
                 }
                 self.set_prefix(directory)?;
-                (self.depth, self.must_exist) = (Depth::Level, true);
+                self.depth = Depth::Level;
+                self.must_exist = true;
             }
             "after" => self.after = value.strip_prefix(b"/").unwrap_or(&value).to_vec(),
             "offset" => match text.parse() {

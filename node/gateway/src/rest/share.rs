@@ -123,7 +123,8 @@ impl Share {
         let mut id = None;
         if kind & HAS_ID != 0 {
             let (bytes, rest) = signature.split_first_chunk()?;
-            (id, signature) = (Some(u64::from_be_bytes(*bytes)), rest);
+            id = Some(u64::from_be_bytes(*bytes));
+            signature = rest;
         }
         let kinds = [ShareKind::File, ShareKind::Directory, ShareKind::Upload];
         let kind = kinds.into_iter().find(|known| *known as u8 == kind & !HAS_ID)?;
@@ -218,7 +219,8 @@ impl Gateway {
         share: Share,
         shared: Shared,
         rights: Rights,
-        part: (Part, Vec<Name>),
+        part: Part,
+        below: Vec<Name>,
         request: Request,
     ) -> Result<Response, ApiError> {
         let (head, _) = request.into_parts();
@@ -227,7 +229,7 @@ impl Gateway {
             progress: ClientProgress::of(&head, self.0.node.timeouts),
             rights,
         };
-        let served = serve(caller, share, shared, part, head).await;
+        let served = serve(caller, share, shared, part, below, head).await;
         let response = served.map_err(|error| match error.status {
             StatusCode::NOT_FOUND | StatusCode::CONFLICT => ErrorCode::NotFound
                 .because("the shared file or directory has been moved, replaced or deleted"),
@@ -255,7 +257,8 @@ async fn serve(
     caller: Caller,
     share: Share,
     Shared { inode, readers }: Shared,
-    (part, below): (Part, Vec<Name>),
+    part: Part,
+    below: Vec<Name>,
     head: Parts,
 ) -> Result<Response, ApiError> {
     let mut access = caller.access().await?;

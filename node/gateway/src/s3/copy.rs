@@ -107,7 +107,9 @@ impl Found {
             return Ok((record, self.parts.clone()));
         }
         let digests = self.digests(access, 0..self.size(), algorithm).await?;
-        (record.md5, record.checksum, record.part_count) = (Some(digests.md5), digests.checksum, 0);
+        record.md5 = Some(digests.md5);
+        record.checksum = digests.checksum;
+        record.part_count = 0;
         Ok((record, Vec::new()))
     }
 }

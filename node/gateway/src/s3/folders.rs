@@ -98,7 +98,8 @@ pub(super) async fn create(
     let made = access.create(
         &resolved.directory,
         resolved.entry().name(),
-        (NewKind::Directory, mode),
+        NewKind::Directory,
+        mode,
         then,
     );
     unless_outdated(made.await)

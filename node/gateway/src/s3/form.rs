@@ -58,8 +58,10 @@ pub(super) fn into_upload(
             upload.headers.insert(name, value.clone());
         }
     }
-    (head.address, head.headers) = (Address::Object(bucket, upload.key), upload.headers);
-    (head.encoding, head.length) = (Encoding::Plain(None), None);
+    head.address = Address::Object(bucket, upload.key);
+    head.headers = upload.headers;
+    head.encoding = Encoding::Plain(None);
+    head.length = None;
     *body = Body::from_stream(file_of(std::mem::take(body), upload.decoder));
     Ok(upload.success)
 }

@@ -219,7 +219,8 @@ pub(super) async fn store(request: &mut S3Request) -> Result<Object, S3Error> {
     } else {
         let mut write = ObjectWrite::prepare(request, at.path, condition, Parents::Created).await?;
         let (staged, digests) = write.receive(request.payload()?, expected).await?;
-        (record.md5, record.checksum) = (Some(digests.md5), digests.checksum);
+        record.md5 = Some(digests.md5);
+        record.checksum = digests.checksum;
         write.commit(&staged, ObjectChange::record(record)).await?
     };
     Ok(object)

@@ -43,7 +43,8 @@ struct Search<'a> {
 /// Searches `directory`, which is at `path` and has these `versions`, and at [`Depth::Tree`] all below it.
 pub(super) async fn search(
     access: &Access,
-    (path, directory): (&[Name], &Attributes),
+    path: &[Name],
+    directory: &Attributes,
     versions: &[Version],
     depth: Depth,
 ) -> Result<Deleted, ApiError> {
@@ -140,7 +141,7 @@ impl Search<'_> {
                 && self.access.may(then, LIST).await?
                 && self.access.may(now, LIST).await?
             {
-                self.add_predecessor(version, (&version.path(path), then), now, &mut known)
+                self.add_predecessor(version, &version.path(path), then, now, &mut known)
                     .await?;
             }
         }
@@ -151,7 +152,8 @@ impl Search<'_> {
     async fn add_predecessor(
         &mut self,
         version: &Version,
-        (path, then): (&[Name], &Attributes),
+        path: &[Name],
+        then: &Attributes,
         now: &Attributes,
         known: &mut BTreeSet<Name>,
     ) -> Result<(), ApiError> {

@@ -58,7 +58,7 @@ pub(crate) async fn versions(caller: Caller, uri: Uri) -> Result<Json<VersionsVi
     let lost = match &present {
         None if found.is_empty() => return Err(in_no_snapshot(&path)),
         Some(directory) if directory.kind == FileKind::Directory => {
-            Box::pin(deleted::search(&access, (&path, directory), &all, depth)).await?
+            Box::pin(deleted::search(&access, &path, directory, &all, depth)).await?
         }
         _ => Deleted::default(),
     };

@@ -144,7 +144,7 @@ async fn issue(
     let identities = view.identities();
     let credentials = view.credentials();
     drop(view);
-    let ca = signer(context, &tls, (&identities, &credentials), &role).map_err(not_changed)?;
+    let ca = signer(context, &tls, &identities, &credentials, &role).map_err(not_changed)?;
     let public_key = BASE64_STANDARD
         .decode(public_key)
         .map_err(|_| invalid("public_key is not in Base64"))?;
@@ -167,7 +167,8 @@ async fn issue(
     let now = context.stamps.now();
     let change = |identities: &mut Identities, credentials: &mut Credentials| {
         certificates::record_issued(
-            (identities, credentials),
+            identities,
+            credentials,
             &tls,
             &certificate,
             provenance.clone(),
@@ -187,7 +188,8 @@ async fn issue(
 fn signer<'a>(
     context: &Context,
     tls: &Certificates,
-    (identities, credentials): (&'a Identities, &Credentials),
+    identities: &'a Identities,
+    credentials: &Credentials,
     role: &str,
 ) -> Result<&'a Authority, IdentityError> {
     let next = identities.rotation.as_ref().filter(|rotation| {

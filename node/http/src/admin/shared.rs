@@ -163,11 +163,11 @@ impl Links {
             inode: link.inode,
             readers: link.readers,
         };
-        let part = part.unwrap_or((Part::Download, Vec::new()));
+        let (part, below) = part.unwrap_or((Part::Download, Vec::new()));
         let request = Request::from_parts(head, body);
         let response = self
             .gateway
-            .serve_share(share, shared, rights, part, request)
+            .serve_share(share, shared, rights, part, below, request)
             .await?;
         Ok((cookie, response).into_response())
     }

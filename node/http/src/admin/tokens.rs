@@ -250,7 +250,8 @@ fn fit_to_user(
         }
         _ => Holding::Api,
     };
-    (request.owner, request.directory) = (Some(owner.to_string()), Some(display(&joined(&path))));
+    request.owner = Some(owner.to_string());
+    request.directory = Some(display(&joined(&path)));
     Ok((user.account, holding))
 }
 
@@ -436,7 +437,8 @@ pub(super) async fn remove(node: &Node, id: TokenId) -> Result<(), ApiError> {
     if let Some((name, _, Holding::Account)) = people.holder(id) {
         return people::update(&parts.context, &|people| {
             let password = &mut rules::user_mut(people, name)?.password;
-            (password.signing_key, password.link) = (None, None);
+            password.signing_key = None;
+            password.link = None;
             Ok(())
         })
         .await;

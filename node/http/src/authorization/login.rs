@@ -148,7 +148,8 @@ pub(crate) async fn permission(
     }
     if let Some((person, reach)) = person.zip(rights.reach) {
         permitted.folders = reach.0.iter().map(|path| display(&joined(path))).collect();
-        (permitted.user, permitted.has_password) = (Some(person.name), person.has_password);
+        permitted.user = Some(person.name);
+        permitted.has_password = person.has_password;
     }
     Ok(Json(permitted))
 }

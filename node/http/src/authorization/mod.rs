@@ -471,7 +471,7 @@ fn rights_of(node: &Arc<Node>, view: &View, id: TokenId, token: &Token) -> Resul
                 uid: actor.uid,
                 gid: actor.gid,
             }),
-            validity: Some(validity(node, people.epoch, (id, user.account), actor.clone())),
+            validity: Some(validity(node, people.epoch, id, user.account, actor.clone())),
             actor: Actor::User(actor),
             horizon: Some(account.created),
             ..rights
@@ -492,7 +492,7 @@ fn rights_of(node: &Arc<Node>, view: &View, id: TokenId, token: &Token) -> Resul
 
 /// Returns the check that the token `id`, which was admitted as `actor`, still belongs to the user with this
 /// `account`, and has lost no group. A removed user's tokens live on if their links are handed over.
-fn validity(node: &Arc<Node>, epoch: u64, (id, account): (TokenId, TokenId), actor: User) -> Validity {
+fn validity(node: &Arc<Node>, epoch: u64, id: TokenId, account: TokenId, actor: User) -> Validity {
     let node = node.clone();
     Validity(Arc::new(move || {
         let people = node

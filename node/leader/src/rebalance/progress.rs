@@ -40,7 +40,8 @@ impl Meter {
     fn arrived(&mut self, outlook: &Outlook, reports: &Reports, group_bytes: f64) -> f64 {
         let table = &outlook.table;
         if !table.plan.keys().eq(&self.step) {
-            (self.step, self.started) = (table.plan.keys().copied().collect(), BTreeSet::new());
+            self.step = table.plan.keys().copied().collect();
+            self.started = BTreeSet::new();
             self.advance = None;
         }
         let mut planned = BTreeMap::<Slot, f64>::new();

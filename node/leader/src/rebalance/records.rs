@@ -174,7 +174,8 @@ impl Rebalancer {
             joined.find_map(|(slot, report)| Some((*slot, report.as_ref()?.first_record.clone()?)))
         {
             if table.is_paused() {
-                (record.zone, record.fixed_weight_bytes) = (None, None);
+                record.zone = None;
+                record.fixed_weight_bytes = None;
             }
             adopt_spelling(&mut record, &table.members);
             return Some((slot, record));

@@ -164,7 +164,8 @@ impl Rebalancer {
             conditions.doubt(*id, old) == 0
                 && old.slots.difference(&new.slots).any(|slot| is_out(table, *slot))
         });
-        (steps.basis, steps.progress) = (Some((outlook.clone(), blocked)), None);
+        steps.basis = Some((outlook.clone(), blocked));
+        steps.progress = None;
         if outlook.is_at_rest {
             steps.stalls.clear();
             if std::mem::take(&mut steps.is_moving) {
@@ -185,7 +186,8 @@ impl Rebalancer {
     ) -> Result<Step, ChangeError> {
         let table = &*outlook.table;
         if steps.basis.is_none() {
-            (steps.basis, steps.can_rebuild) = (Some((outlook.clone(), BTreeSet::new())), true);
+            steps.basis = Some((outlook.clone(), BTreeSet::new()));
+            steps.can_rebuild = true;
         }
         if steps.has_other_aim(outlook) {
             return self.plan_step(outlook, steps).await;

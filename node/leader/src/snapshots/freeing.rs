@@ -78,7 +78,8 @@ struct Expected {
 impl Expected {
     fn is_over(&mut self, supplied_bytes: u64) -> bool {
         if supplied_bytes > self.seen_bytes + (1 << 20) {
-            (self.seen_bytes, self.seen_at) = (supplied_bytes, Instant::now());
+            self.seen_bytes = supplied_bytes;
+            self.seen_at = Instant::now();
         }
         supplied_bytes >= self.target_bytes || self.seen_at.elapsed() > RETURN_SILENCE_MAX
     }
@@ -95,7 +96,8 @@ impl SnapshotKeeper {
         }
         let leads = self.led_for().is_some();
         if !is_pressed || !leads {
-            (rounds.releasing, rounds.unreleased) = (None, None);
+            rounds.releasing = None;
+            rounds.unreleased = None;
         }
         if leads {
             let outlook = self.free(rounds, is_pressed).await;

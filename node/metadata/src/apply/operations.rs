@@ -136,7 +136,7 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
             mode,
             uid,
             gid,
-        } => begin_deferred_permissions(transaction, *at, *inode, (*mode, *uid, *gid)),
+        } => begin_deferred_permissions(transaction, *at, *inode, *mode, *uid, *gid),
         Operation::DeferredCreation {
             at,
             inode,
@@ -202,7 +202,7 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
             to,
             to_offset,
             privileges,
-        } => copy_range(transaction, (*from, *range), (*to, *to_offset), *privileges),
+        } => copy_range(transaction, *from, *range, *to, *to_offset, *privileges),
         Operation::Accessed { files } => note_accesses(transaction, files),
         Operation::SetQuota { directory, limits } => set_quota(transaction, *directory, *limits),
         Operation::RebindScopes(copies) => rebind_scopes(transaction, copies),

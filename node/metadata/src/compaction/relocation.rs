@@ -280,7 +280,8 @@ impl Redirection<'_> {
                 Some(piece) => {
                     let skipped = rest.chunk_offset - piece.chunk_offset;
                     part.length = rest.length.min(piece.length - skipped);
-                    (part.chunk, part.chunk_offset) = (self.target, piece.file_offset as u32 + skipped);
+                    part.chunk = self.target;
+                    part.chunk_offset = piece.file_offset as u32 + skipped;
                     self.used.insert(piece.file_offset);
                 }
             }

@@ -156,7 +156,8 @@ impl Survey {
                     return Ok(None);
                 }
                 if !extent.is_reserved() {
-                    self.visit(key, LIVE, &extent)?;
+                    let (inode, offset) = key;
+                    self.visit(inode, offset, LIVE, &extent)?;
                 }
             }
             self.scan = (Table::History, self.scope.in_history(Table::Extents));
@@ -169,7 +170,8 @@ impl Survey {
                 return Ok(None);
             }
             if let Some(extent) = kept_extent(key.table, value.as_deref())? {
-                self.visit(parse_key::<Extents>(&key.row)?, key.until, &extent)?;
+                let (inode, offset) = parse_key::<Extents>(&key.row)?;
+                self.visit(inode, offset, key.until, &extent)?;
             }
         }
         if self.sources.is_empty() {
@@ -184,7 +186,8 @@ impl Survey {
 
     fn visit(
         &mut self,
-        (inode, offset): (InodeNumber, u64),
+        inode: InodeNumber,
+        offset: u64,
         until: SnapshotId,
         record: &ExtentRecord,
     ) -> Result<(), StorageFault> {

@@ -393,8 +393,10 @@ fn reserve(transaction: &mut Transaction, inode: InodeNumber, from: u64, to: u64
 
 pub(crate) fn copy_range(
     transaction: &mut Transaction,
-    (from, range): (Target, FileRange),
-    (to, to_offset): (Target, u64),
+    from: Target,
+    range: FileRange,
+    to: Target,
+    to_offset: u64,
     privileges: Privileges,
 ) -> Result<OperationResult, Failure> {
     let source_record = source(transaction, from)?;

@@ -146,7 +146,8 @@ impl View {
     /// value from the row.
     pub(crate) fn newest_showing(
         &self,
-        (table, row): (Table, &[u8]),
+        table: Table,
+        row: &[u8],
         value: Option<&[u8]>,
         after: SnapshotId,
         until: SnapshotId,
@@ -197,7 +198,8 @@ impl View {
             record.quota_directory = InodeNumber(0);
         }
         if self.summary.hides_entries(inode) {
-            (record.attributes.size, record.attributes.links) = (0, 2);
+            record.attributes.size = 0;
+            record.attributes.links = 2;
         }
         Ok(record)
     }

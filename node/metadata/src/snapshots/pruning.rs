@@ -44,7 +44,7 @@ impl RowHistory {
                 .checked_sub(1)
                 .map_or(SnapshotId(0), |before| self.entries[before].0);
             let shows = |value: &Option<Bytes>| {
-                let newest = view.newest_showing((self.table, &self.row), value.as_deref(), after, entry.0);
+                let newest = view.newest_showing(self.table, &self.row, value.as_deref(), after, entry.0);
                 newest.map(|newest| newest.is_some())
             };
             if view.summary.newest_between(after, entry.0).is_none() {

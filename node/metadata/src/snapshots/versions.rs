@@ -70,7 +70,8 @@ impl View {
                 if let Ok(found) = Failure::split(then)?
                     && !self.is_hidden(snapshot, *directory)?
                 {
-                    (version.found, version.depth) = (Some(found), *depth as u16);
+                    version.found = Some(found);
+                    version.depth = *depth as u16;
                     break;
                 }
             }
@@ -120,7 +121,7 @@ impl View {
                 let mut until = *until;
                 while let Some(newest) = open.range(..=until).next_back()
                     && let Some(snapshot) =
-                        self.newest_showing((Table::Dirents, &history.row), value.as_deref(), after, *newest)?
+                        self.newest_showing(Table::Dirents, &history.row, value.as_deref(), after, *newest)?
                 {
                     if open.contains(&snapshot.id) {
                         last = Some(snapshot);

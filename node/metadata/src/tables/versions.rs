@@ -141,7 +141,8 @@ impl Record for InodeRecord {
                     record.removal_cursor = cuts.first().map(|cut| cut.from);
                 } else {
                     record.quota_directory = std::mem::replace(&mut record.attributes.parent, InodeNumber(0));
-                    (record.cuts, record.trim_cursor) = (cuts, cursor);
+                    record.cuts = cuts;
+                    record.trim_cursor = cursor;
                 }
                 Ok(record)
             }

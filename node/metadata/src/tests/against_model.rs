@@ -202,7 +202,7 @@ fn step(history: &mut History, batch: &mut Batch<'_>, store: &MetadataStore, eve
         Event::Reclaim(work_max) if history.model.asks => {
             history.apply(batch, LogBody::Reclaim { work_max });
         }
-        Event::Reply(session, max, mask) => answer(history, batch, store, session, (max, mask)),
+        Event::Reply(session, max, mask) => answer(history, batch, store, session, max, mask),
         Event::Reclaim(extents_max) => {
             // The leader sees published state; by now it may be outdated.
             for inode in store.view().reclaimable(2).unwrap() {
@@ -223,7 +223,8 @@ fn answer(
     batch: &mut Batch<'_>,
     store: &MetadataStore,
     at: u8,
-    (max, mask): (usize, u32),
+    max: usize,
+    mask: u32,
 ) {
     let session = history.session(at);
     let view = store.view();

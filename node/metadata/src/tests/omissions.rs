@@ -86,7 +86,8 @@ impl Expected {
         {
             visible.retain(|path, _| !path.starts_with(&format!("{top}/")));
             if let Some((found, _)) = visible.get_mut(top) {
-                (found.size, found.links) = (0, 2);
+                found.size = 0;
+                found.links = 2;
             }
         }
         visible

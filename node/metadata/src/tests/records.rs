@@ -128,7 +128,8 @@ fn unlinked_rows_keep_their_released_bytes() {
         charged_bytes: 0,
     };
     assert_layout(&record, level::UNNAMED_QUOTAS, &[&[1, 5, 0, 6]]);
-    (record.quotas, record.charged_bytes) = (vec![InodeNumber(7)], 8);
+    record.quotas = vec![InodeNumber(7)];
+    record.charged_bytes = 8;
     assert_layout(&record, level::UNNAMED_QUOTAS, &[&[2, 5, 0, 6, 1, 7, 8]]);
 }
 

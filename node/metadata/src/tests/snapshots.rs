@@ -118,7 +118,8 @@ pub(super) fn picture(view: &View, top: InodeNumber) -> BTreeMap<String, (Attrib
             left.push((format!("{path}/{}", entry.name), entry.inode));
             at = entry.cookie;
         }
-        (attributes.inode, attributes.parent) = (inode.in_present(), attributes.parent.in_present());
+        attributes.inode = inode.in_present();
+        attributes.parent = attributes.parent.in_present();
         all.insert(path, (attributes, rest));
     }
     all

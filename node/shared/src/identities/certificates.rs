@@ -44,7 +44,8 @@ pub fn describe(
 /// Records a certificate in PEM format that the cluster has just signed. Its requester must not get it unless
 /// this succeeds.
 pub fn record_issued(
-    (identities, credentials): (&Identities, &mut Credentials),
+    identities: &Identities,
+    credentials: &mut Credentials,
     tls: &Certificates,
     pem: &str,
     provenance: Provenance,

@@ -178,7 +178,8 @@ pub fn invite(
 pub fn redeem(
     identities: &mut Identities,
     secret: Sha256,
-    (key, is_node): (Fingerprint, bool),
+    key: Fingerprint,
+    is_node: bool,
     now: Timestamp,
 ) -> Result<(TokenId, InvitationRecord), IdentityError> {
     let found = identities

@@ -60,7 +60,7 @@ fn invite(identities: &mut Identities, number: u8, address: &str) -> u16 {
 }
 
 fn redeems(identities: &mut Identities, number: u8, key: u8, day: u64) -> bool {
-    rules::redeem(identities, Sha256::of(&[number]), ([key; 32], true), at(day)).is_ok()
+    rules::redeem(identities, Sha256::of(&[number]), [key; 32], true, at(day)).is_ok()
 }
 
 #[test]

@@ -106,7 +106,8 @@ fn rebuilding_node_counts_once() {
     facts.voters = self::facts("pps").voters;
     facts.hardware = self::facts("pps").hardware;
     facts.members[2].replaced = true;
-    (facts.members[3].id.slot, facts.members[3].voter) = (3, false);
+    facts.members[3].id.slot = 3;
+    facts.members[3].voter = false;
     let health = health_of(facts);
     assert_eq!(
         health.sentence,
@@ -231,8 +232,10 @@ fn every_problem_is_shown_once_as_a_reason_or_a_notice() {
 fn a_full_node_is_not_healing() {
     let mut facts = facts("ppppp");
     let report = report_of(&mut facts.members[1]);
-    (report.usable_bytes, report.space) = (300, NodeSpace::default());
-    (report.said.chunks_missing, report.said.bytes_missing) = (3, 3 << 20);
+    report.usable_bytes = 300;
+    report.space = NodeSpace::default();
+    report.said.chunks_missing = 3;
+    report.said.bytes_missing = 3 << 20;
     report.catches_up_since = Some(std::time::Instant::now());
     let health = health_of(facts);
     assert_eq!(
@@ -307,7 +310,8 @@ fn low_space_is_a_problem_of_a_healthy_cluster() {
     for (free_bytes, count) in [(100, 0), (99, 1)] {
         let mut facts = facts("ppp");
         let space = &mut facts.hardware.as_mut().unwrap().space;
-        (space.capacity_bytes, space.fully_replicated_bytes) = (1000, free_bytes);
+        space.capacity_bytes = 1000;
+        space.fully_replicated_bytes = free_bytes;
         let health = health_of(facts);
         assert_eq!(
             (health.state, health.problems.len()),

@@ -57,7 +57,8 @@ impl Contention {
         &self,
         options: &LeaseOptions,
         inode: InodeNumber,
-        (session, uses_names): (SessionId, bool),
+        session: SessionId,
+        uses_names: bool,
         now: Time,
     ) -> bool {
         self.is_contended(options, inode, now) && {
@@ -111,7 +112,8 @@ impl Contention {
         } else {
             1
         };
-        (counted.count, counted.by) = (counted.count.saturating_add(1), by);
+        counted.count = counted.count.saturating_add(1);
+        counted.by = by;
         if counted.count.is_multiple_of(options.contended_recalls) {
             counted.since = now;
         }
@@ -150,7 +152,8 @@ impl LeaseTable {
     pub fn take_turn(
         &mut self,
         directory: InodeNumber,
-        (index, by): (u64, SessionId),
+        index: u64,
+        by: SessionId,
         is_near: impl FnOnce(SessionId) -> bool,
         now: Time,
     ) -> Option<SessionId> {
@@ -178,7 +181,10 @@ impl LeaseTable {
         }
         if is_turn {
             let conflicts = self.contention.0.get_mut(&directory)?;
-            (conflicts.since, conflicts.count, conflicts.by, conflicts.streak) = (now, 0, by, 0);
+            conflicts.since = now;
+            conflicts.count = 0;
+            conflicts.by = by;
+            conflicts.streak = 0;
         }
         let mut pending = self.pending.get(&directory).into_iter().flatten();
         let is_safe = pending.all(|pending| {

@@ -62,9 +62,7 @@ fn holders(recalls: &[(SessionId, Recall)]) -> Vec<SessionId> {
 #[test]
 fn closed_session_blocks_no_call() {
     let mut table = leading();
-    assert!(
-        table.grant(B, &[FILE], 0, ms(1)) && table.grant_write(B, DIRECTORY, (0, Some(1)), (&[], 0), ms(1))
-    );
+    assert!(table.grant(B, &[FILE], 0, ms(1)) && table.grant_write(B, DIRECTORY, 0, Some(1), &[], 0, ms(1)));
     table.changed(1, A, &file_changed(), ms(10));
     assert!(table.must_wait(A, &ShownInodes::Any, 1, ms(11)).is_some());
     table.close(B, ms(12));

@@ -189,8 +189,10 @@ impl LeaseTable {
         &mut self,
         session: SessionId,
         inode: InodeNumber,
-        (as_of, recorded_at): (u64, Option<u64>),
-        (quota_spaces, quotas_as_of): (&[QuotaSpace], u64),
+        as_of: u64,
+        recorded_at: Option<u64>,
+        quota_spaces: &[QuotaSpace],
+        quotas_as_of: u64,
         now: Time,
     ) -> bool {
         let is_recorded = self.writer(inode) == Some(session)

@@ -55,7 +55,8 @@ impl Client {
     /// Like [`Client::with`], for requests to the node `slot`.
     pub fn on(cluster: &Cluster<'_>, slot: usize, mut request: Value) -> Client {
         let s3 = cluster.s3(slot);
-        (request["name"], request["s3"]) = (json!("client"), json!(true));
+        request["name"] = json!("client");
+        request["s3"] = json!(true);
         let token = create_token(cluster.http(1), request);
         Client {
             user: (0, 0),

@@ -256,7 +256,8 @@ impl Kubelet<'_> {
         }
         let may_set_up = worker.is_linked() && slot.attachment == Attachment::Done;
         if may_set_up && self.pod.is_none() && self.wanted.is_some() {
-            (self.pod, slot.is_in_use) = (self.wanted, true);
+            self.pod = self.wanted;
+            slot.is_in_use = true;
         }
         let is_in_use = slot.is_in_use;
         drop(slots);
@@ -374,7 +375,9 @@ impl Kubelet<'_> {
         self.call("unpublish", async |mut node| {
             node.node_unpublish_volume(request.clone()).await
         })?;
-        (self.pod, self.published, self.started) = (None, None, None);
+        self.pod = None;
+        self.published = None;
+        self.started = None;
         Some(())
     }
 }

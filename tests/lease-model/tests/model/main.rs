@@ -499,7 +499,8 @@ impl Model for Protocol {
             }
             Step::Batch => state.advance_batch(self.without)?,
             Step::Elect => {
-                (state.leader, state.deposed_at) = (1, state.log.len());
+                state.leader = 1;
+                state.deposed_at = state.log.len();
                 let living = match self.without {
                     Rule::NewLeaderWaits => 0,
                     _ => CLIENTS,

@@ -107,7 +107,8 @@ impl Call {
         let timeout = end.map(|end| self.at(end, move |world| world.wake(id)));
         // The thread is gone if it has ended its own process.
         if let Some(thread) = self.threads.get_mut(&id) {
-            (thread.waits, thread.timeout) = (true, timeout);
+            thread.waits = true;
+            thread.timeout = timeout;
         }
         let next = self.next_turn();
         self.hand_on(next);

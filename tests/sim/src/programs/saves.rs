@@ -33,7 +33,7 @@ pub struct Saves {
 }
 
 impl Saves {
-    async fn save(&self, mount: &Mount, (new, document): (&str, &str), value: u32) -> Outcome {
+    async fn save(&self, mount: &Mount, new: &str, document: &str, value: u32) -> Outcome {
         let is_large = self.has_large_files && random_bool(0.3);
         let length = if is_large { QUOTA_BYTES + 1 } else { some_length() };
         let method = one_of(&[
@@ -95,7 +95,7 @@ impl Program for Saves {
             let suffix = if random_bool(0.3) { ANNOUNCED } else { "" };
             let new = format!("{PATH}/new-{value}{suffix}");
             let document = format!("{PATH}/document-{}", mount.number);
-            let saved = killable(self.save(mount, (&new, &document), value).boxed_local()).await;
+            let saved = killable(self.save(mount, &new, &document, value).boxed_local()).await;
             if saved == Some(Ok(())) {
                 let found = mount.read(&document).await;
                 // After an eviction, a deferred save may be rejected.

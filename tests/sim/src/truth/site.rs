@@ -105,7 +105,8 @@ impl Disk {
         match self.erasure {
             Some(Erasure::Listed) if !is_listed() => self.erasure = Some(Erasure::Unlisted),
             Some(Erasure::Unlisted) if text_of(&self.volume, "quorumfs-disk.toml").is_some() => {
-                (self.erasure, self.is_lost) = (None, false);
+                self.erasure = None;
+                self.is_lost = false;
             }
             _ => {}
         }

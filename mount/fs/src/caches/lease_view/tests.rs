@@ -108,7 +108,7 @@ fn names_are_recalled_one_by_one_while_the_directory_is_used() {
     assert_eq!(view.answer(1, &lookup("b")), Some(Err(FsError::NotFound)));
     view.keep(1, 11, &lookup("a"), &found(1));
     assert_eq!(view.answer(1, &lookup("a")), Some(found(1)));
-    assert!(view.covers_name(1, DIRECTORY, &name("a"), (FILE, FileKind::File)));
+    assert!(view.covers_name(1, DIRECTORY, &name("a"), FILE, FileKind::File));
     assert!(view.recall(12, &changed(DIRECTORY, &["b"]), &[]).is_empty());
     assert_eq!(
         view.recall(13, &changed(DIRECTORY, &["c"]), &[]),

@@ -107,10 +107,13 @@ impl<Put> PendingWrites<Put> {
         let packs = saved.packs.iter().filter(|pack| pack.sequence >= remainder.first);
         packs.for_each(|pack| self.buffer.restore(pack));
         if let Some(queued) = remainder.queued.filter(|_| !self.buffer.is_clean()) {
-            (self.route, self.entered_through) = (Route::Queued(queued), self.last_of(queued.through));
+            self.route = Route::Queued(queued);
+            self.entered_through = self.last_of(queued.through);
         }
-        (self.mtime, self.privileges) = (remainder.mtime, remainder.privileges);
-        (self.is_conflicting, self.dirty_since) = (remainder.is_conflicting, None);
+        self.mtime = remainder.mtime;
+        self.privileges = remainder.privileges;
+        self.is_conflicting = remainder.is_conflicting;
+        self.dirty_since = None;
         self.rewritten_names.clone_from(&remainder.rewritten_names);
     }
 }

@@ -18,7 +18,7 @@ use quorumfs_backup::job::invitation::JobInvitation;
 use quorumfs_backup::job::local::{LocalJob, Store};
 use quorumfs_backup::job::marker::{CONSENT, Marker};
 use quorumfs_backup::job::schedule::Schedule;
-use quorumfs_backup::job::{contact, probe, timer};
+use quorumfs_backup::job::{connection, probe, timer};
 use quorumfs_backup::{Destination, Retention};
 use quorumfs_local::invitation::BACKUP_PREFIX;
 use quorumfs_local::output::{print_json, printable, printable_path, say, say_aside};
@@ -71,7 +71,8 @@ pub fn run(store: &Store, wanted: &InitJobArgs, addresses: &[String], json: bool
         job.command[0] = absolute_program(program)?;
     }
     if wanted.dir.is_some() || !options.command.is_empty() {
-        (job.schedule.stored_s, job.schedule.failed_s) = (None, None);
+        job.schedule.stored_s = None;
+        job.schedule.failed_s = None;
     }
     job.retention = wanted.keep.applied_to(job.retention);
     job.bytes_per_s = options.limit_rate.unwrap_or(job.bytes_per_s);

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use quorumfs_backup::job::corruption::Corruption;
 use quorumfs_backup::job::local::Store;
-use quorumfs_backup::job::{contact, marker};
+use quorumfs_backup::job::{connection, marker};
 use quorumfs_backup::{Destination, Retention};
 use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::output::{operands, print_json, say, say_aside};

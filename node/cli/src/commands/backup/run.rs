@@ -113,7 +113,8 @@ impl Run<'_> {
         let begun: BackupJobView =
             decode(&connection::change(&mut self.job, &self.node, "begin", &request)?)?;
         self.id = Some(request.run);
-        (self.job.contact_secret, self.job.next_contact_secret) = (request.contact_secret, random_text());
+        self.job.contact_secret = request.contact_secret;
+        self.job.next_contact_secret = random_text();
         self.store.save(&self.job)?;
         // The name becomes a mount option.
         begun
@@ -132,7 +133,8 @@ impl Run<'_> {
         connection::change(&mut self.job, &self.node, "finish", &report)
             .context("the backup was made, but the cluster does not know that")?;
         self.id = None;
-        (self.job.schedule.stored_s, self.job.schedule.failed_s) = (Some(self.began_s), None);
+        self.job.schedule.stored_s = Some(self.began_s);
+        self.job.schedule.failed_s = None;
         self.store.save(&self.job)
     }
 

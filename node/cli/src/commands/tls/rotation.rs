@@ -177,7 +177,9 @@ fn wait(
             Err(error) => format!("{error:#}"),
         };
         if reason != last {
-            (last, since, has_explained) = (reason, Instant::now(), false);
+            last = reason;
+            since = Instant::now();
+            has_explained = false;
         } else if since.elapsed() > SILENCE_TIMEOUT {
             bail!(
                 "the rotation is not finished; remove the cause, and while `quorumfs tls status` shows it, {RESUME}:\n  {reason}"

@@ -69,7 +69,8 @@ impl ScrubPass {
     /// Begins a pass, unless one is unfinished.
     pub fn begin(&mut self, now_unix_ms: u64) {
         if !self.is_unfinished() {
-            (self.began_unix_ms, self.age_ms) = (now_unix_ms.max(1), 0);
+            self.began_unix_ms = now_unix_ms.max(1);
+            self.age_ms = 0;
         }
     }
 

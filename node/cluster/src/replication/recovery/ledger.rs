@@ -330,7 +330,8 @@ impl Ledger {
     pub fn begin_walk(&mut self) -> Option<WalkReason> {
         self.is_walking = self.walk_requested.is_some();
         let reason = self.walk_requested.take()?;
-        (self.overflow, self.overflow_from) = (None, None);
+        self.overflow = None;
+        self.overflow_from = None;
         Some(reason)
     }
 

@@ -86,7 +86,8 @@ impl Waiter<'_> {
     /// Whether the write should fail, given that `free_bytes` are free now.
     pub fn is_hopeless(&mut self, free_bytes: u64) -> bool {
         if free_bytes > self.free_bytes + (1 << 20) {
-            (self.since, self.free_bytes) = (Instant::now(), free_bytes);
+            self.since = Instant::now();
+            self.free_bytes = free_bytes;
         }
         let outlook = *self.demand.outlook.lock();
         match outlook.filter(|(began, _)| *began >= self.since) {

@@ -209,7 +209,8 @@ impl Access {
         &self,
         parent: &Attributes,
         name: Name,
-        (kind, mut mode): (NewKind, Option<u16>),
+        kind: NewKind,
+        mut mode: Option<u16>,
         mut then: Vec<Operation>,
     ) -> Result<Attributes, CallError> {
         let directory = parent.inode;
@@ -326,7 +327,7 @@ impl Access {
             && self.claimant(destination.directory, top)?.is_some()
         {
             let root = self.known(InodeNumber::ROOT).await?;
-            Box::pin(self.create(&root, top.clone(), (NewKind::Directory, None), Vec::new())).await?;
+            Box::pin(self.create(&root, top.clone(), NewKind::Directory, None, Vec::new())).await?;
             // The caller resolves the path again.
             return Err(CallError::Rejected(FsError::Stale));
         }

@@ -239,7 +239,8 @@ impl Access {
             if is_opened {
                 return Err(self.denial());
             }
-            (found.record, lookup.parts) = (None, Vec::new());
+            found.record = None;
+            lookup.parts = Vec::new();
         }
         Ok(())
     }

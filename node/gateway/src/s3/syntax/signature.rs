@@ -185,7 +185,7 @@ impl<'a> Fields<'a> {
     }
 
     /// Returns the digest of the canonical request.
-    fn digest(&self, head: &Parts, (host, path): (&str, &str), parameters: &Parameters) -> Sha256 {
+    fn digest(&self, head: &Parts, host: &str, path: &str, parameters: &Parameters) -> Sha256 {
         let mut pairs: Vec<[String; 2]> = parameters
             .iter()
             .filter(|(name, _)| *name != "X-Amz-Signature")
@@ -246,7 +246,7 @@ impl Signature {
             .filter(|(_, port)| port.parse::<u16>().is_ok());
         let hosts = std::iter::once(host).chain(bare.map(|(name, _)| name));
         let forms = hosts.flat_map(|host| paths.iter().map(move |path| (host, *path)));
-        let requests = forms.map(|form| fields.digest(head, form, parameters));
+        let requests = forms.map(|(host, path)| fields.digest(head, host, path, parameters));
         Ok(Some(Signature {
             access_key: access_key.to_string(),
             claimed: fields.signature.to_string(),

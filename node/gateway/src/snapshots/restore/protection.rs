@@ -218,7 +218,8 @@ impl Protection {
     /// it is the entry `name` of the snapshot's `directory`.
     pub(super) async fn for_new(
         &self,
-        (directory, name): (Option<InodeNumber>, &Name),
+        directory: Option<InodeNumber>,
+        name: &Name,
         wanted: &Attributes,
         present: Option<&Attributes>,
     ) -> Result<Guarded, CallError> {

@@ -237,10 +237,13 @@ impl Rebuild {
         if let Some(target) = inode
             && !self.protection.may_link(present, target).await?
         {
-            (inode, linked) = (None, None);
+            inode = None;
+            linked = None;
         }
-        let place = (directory, &pair.name);
-        let mut new = self.protection.for_new(place, &wanted, present).await?;
+        let mut new = self
+            .protection
+            .for_new(directory, &pair.name, &wanted, present)
+            .await?;
         self.protection.assign(&mut new, parent, present).await?;
         let Guarded {
             attributes: wanted,

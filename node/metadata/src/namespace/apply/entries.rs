@@ -49,7 +49,7 @@ pub(crate) fn remove_tree(
 ) -> Result<OperationResult, Failure> {
     let parent = directory(transaction, parent)?;
     let entry = transaction.entry(parent, name)?.ok_or(FsError::NotFound)?;
-    remove_entry(transaction, (parent, name), entry)?;
+    remove_entry(transaction, parent, name, entry)?;
     let last = drop_tree(transaction, &entry)?;
     Ok(OperationResult::Removed {
         inode: entry.inode,

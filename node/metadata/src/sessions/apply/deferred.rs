@@ -77,7 +77,9 @@ pub(crate) fn begin_deferred_permissions(
     transaction: &mut Transaction,
     at: Timestamp,
     inode: InodeNumber,
-    (mode, uid, gid): (u16, u32, u32),
+    mode: u16,
+    uid: u32,
+    gid: u32,
 ) -> Result<OperationResult, Failure> {
     let now = &transaction.inode(inode)?.attributes;
     match (now.mode & 0o777, now.uid, now.gid) == (mode & 0o777, uid, gid) {

@@ -37,7 +37,7 @@ impl RowWriter {
             return Ok(());
         };
         let before = self.layers.encoded(table, row)?;
-        let showing = |value| self.newest_showing((table, row), value, SnapshotId(0), snapshot.id);
+        let showing = |value| self.newest_showing(table, row, value, SnapshotId(0), snapshot.id);
         let mut until = showing(before.as_deref())?.map(|snapshot| snapshot.id);
         if until != Some(snapshot.id) {
             until = until.max(showing(new.as_deref())?.map(|snapshot| snapshot.id));

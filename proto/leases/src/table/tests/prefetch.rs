@@ -5,7 +5,7 @@ use super::*;
 /// Lets `by` change a name at `index`. Returns the session whose recall may carry attributes, and the open
 /// recalls.
 fn turn(table: &mut LeaseTable, index: u64, by: SessionId) -> (Option<SessionId>, Vec<(SessionId, Recall)>) {
-    let partner = table.take_turn(DIRECTORY, (index, by), |_| true, ms(index));
+    let partner = table.take_turn(DIRECTORY, index, by, |_| true, ms(index));
     (partner, table.changed(index, by, &name_changed("a"), ms(index)))
 }
 
@@ -18,7 +18,7 @@ fn acknowledge(table: &mut LeaseTable, recalls: Vec<(SessionId, Recall)>) {
 #[test]
 fn prefetch_reveals_no_unsettled_state() {
     let mut table = leading();
-    assert!(table.grant_write(A, DIRECTORY, (0, Some(1)), (&[], 0), ms(1)));
+    assert!(table.grant_write(A, DIRECTORY, 0, Some(1), &[], 0, ms(1)));
     assert!(!table.grant_prefetch(B, DIRECTORY, 1, ms(2)));
     assert!(table.open_recalls(A).is_empty());
     assert!(table.grant(C, &[FILE], 1, ms(2)));
@@ -46,7 +46,7 @@ fn each_reader_yields_with_one_recall() {
     let recalls = table.ask_to_yield(A, &files.map(ChangedInode::without_names), 1, ms(2));
     assert_eq!(holders(&recalls), [B, C]);
     let grant =
-        |table: &mut LeaseTable| files.map(|file| table.grant_write(A, file, (0, Some(1)), (&[], 0), ms(3)));
+        |table: &mut LeaseTable| files.map(|file| table.grant_write(A, file, 0, Some(1), &[], 0, ms(3)));
     assert_eq!(grant(&mut table), [false; 3]);
     table.returned(B, recalls[0].1.number, &[]);
     assert_eq!(grant(&mut table), [false, true, true]);

@@ -15,7 +15,7 @@ fn grant_write(
     as_of: u64,
     now: Time,
 ) -> bool {
-    table.grant_write(session, inode, (as_of, Some(as_of + 1)), (&[], as_of), now)
+    table.grant_write(session, inode, as_of, Some(as_of + 1), &[], as_of, now)
 }
 
 /// Returns whether a call of `session` on the directory must wait, and the recalls that it causes.
@@ -196,17 +196,17 @@ fn new_leader_blocks_only_recorded_leases() {
 fn trimmed_record_grants_no_lease() {
     let mut table = leading();
     assert!(
-        !table.grant_write(A, FILE, (0, None), (&[], 0), ms(1)),
+        !table.grant_write(A, FILE, 0, None, &[], 0, ms(1)),
         "it is not recorded"
     );
     assert!(grant_write(&mut table, A, DIRECTORY, 0, ms(1)));
     assert!(table.trim_records(&[(A, vec![DIRECTORY])], 5).is_empty());
     let kept = table.trim_records(&[(A, vec![DIRECTORY, FILE])], 5);
     assert_eq!(kept, BTreeMap::from([(A, vec![DIRECTORY])]));
-    assert!(!table.grant_write(A, FILE, (5, Some(5)), (&[], 5), ms(2)));
-    assert!(table.grant_write(A, FILE, (6, Some(6)), (&[], 6), ms(2)));
+    assert!(!table.grant_write(A, FILE, 5, Some(5), &[], 5, ms(2)));
+    assert!(table.grant_write(A, FILE, 6, Some(6), &[], 6, ms(2)));
     assert!(
-        table.grant_write(A, DIRECTORY, (6, None), (&[], 6), ms(2)),
+        table.grant_write(A, DIRECTORY, 6, None, &[], 6, ms(2)),
         "it is held, and so recorded"
     );
 }
@@ -215,8 +215,8 @@ fn trimmed_record_grants_no_lease() {
 fn allowances_and_commands_stay_within_quota() {
     let mut table = leading();
     let left = room(4 * MIB);
-    assert!(table.grant_write(A, DIRECTORY, (0, Some(1)), (&left, 0), ms(1)));
-    assert!(table.grant_write(B, FILE, (0, Some(1)), (&left, 0), ms(1)));
+    assert!(table.grant_write(A, DIRECTORY, 0, Some(1), &left, 0, ms(1)));
+    assert!(table.grant_write(B, FILE, 0, Some(1), &left, 0, ms(1)));
     let bytes = [A, B, C].map(|session| table.allowance(session).bytes);
     assert_eq!(bytes, [2 * MIB, MIB, Allowance::MAX.bytes]);
 
@@ -227,7 +227,7 @@ fn allowances_and_commands_stay_within_quota() {
     };
     table.begin_claim(&[QUOTA], growth);
     assert!(!table.recall_uncovered(&left, ms(2), &mut recalls));
-    assert!(!table.grant_write(C, InodeNumber(99), (0, Some(1)), (&left, 0), ms(2)));
+    assert!(!table.grant_write(C, InodeNumber(99), 0, Some(1), &left, 0, ms(2)));
     table.begin_claim(&[QUOTA], growth);
     assert!(table.recall_uncovered(&left, ms(3), &mut recalls));
     assert_eq!(holders(&recalls), [A, B]);
@@ -250,7 +250,7 @@ fn a_new_leader_reserves_the_maximum_allowance_for_inherited_leases() {
             table.inherit_allowance(session, &left, ms(0));
         }
         assert_eq!(table.recall_uncovered(&left, ms(1), &mut Vec::new()), is_recalled);
-        let granted = table.grant_write(A, DIRECTORY, (9, None), (&left, 9), ms(1));
+        let granted = table.grant_write(A, DIRECTORY, 9, None, &left, 9, ms(1));
         assert_eq!(granted, !is_recalled);
         for recall in table.open_recalls(A) {
             table.returned(A, recall.number, &[]);

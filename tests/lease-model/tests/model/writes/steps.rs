@@ -92,7 +92,7 @@ impl State {
         let is_renewed = table.renew(session, sent_at, now);
         let writes = is_renewed
             && table.grant(session, &[DIRECTORY], index, now)
-            && table.grant_write(session, DIRECTORY, (index, recorded_at), (&[], index), now);
+            && table.grant_write(session, DIRECTORY, index, recorded_at, &[], index, now);
         table.end_call(session, &[DIRECTORY]);
         own.stream.push(Message::Granted {
             sent_at,
@@ -161,7 +161,7 @@ impl State {
                         quota: None,
                     };
                     own.writes
-                        .granted(lease, (&[write], terms(client)), next_recall, now);
+                        .granted(lease, &[write], terms(client), next_recall, now);
                 }
             }
             Message::Recall(Recall { number, scope, .. }) => {

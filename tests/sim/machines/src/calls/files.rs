@@ -232,7 +232,9 @@ unsafe fn tell_space(world: &World, disk: usize, space: *mut libc::statvfs) -> R
     space.f_fsid = disk as u64 + 1;
     let disk = &world.disks[disk];
     let page = PAGE_BYTES as u64;
-    (space.f_bsize, space.f_frsize, space.f_blocks) = (page, page, disk.capacity_bytes / page);
+    space.f_bsize = page;
+    space.f_frsize = page;
+    space.f_blocks = disk.capacity_bytes / page;
     space.f_bfree = disk.free_bytes() / page;
     space.f_bavail = space.f_bfree;
     Ok(0)
