@@ -8,13 +8,14 @@
 //! This module does not know how the leader executes a request.
 
 mod messages;
+mod previous_release;
 
 use std::error::Error as _;
 use std::time::{Duration, Instant};
 
 use quorumfs_consensus::Consensus;
 use quorumfs_consensus::transport::Purpose;
-use quorumfs_proto::{Member, NodeId, codec};
+use quorumfs_proto::{Member, NodeId, codec, level};
 use quorumfs_runtime::Retry;
 use quorumfs_wire::AdministerRequest;
 use quorumfs_wire::administer_response::Outcome;
@@ -23,6 +24,7 @@ use tonic::Status;
 use crate::replication::Context;
 
 pub use self::messages::{AdminError, AdminRequest, AdminResult};
+pub use self::previous_release::body_of_previous_release;
 
 /// Maximum time for a request, with all its attempts. It is long because a removal may have to re-replicate
 /// data first.
@@ -139,7 +141,14 @@ async fn is_replaced(
 pub async fn send(context: &Context, member: &Member, request: &AdminRequest) -> Result<AdminResult, Status> {
     let peer = context.transport.member(member, Purpose::Control);
     let mut peer = peer.map_err(|error| Status::unavailable(error.to_string()))?;
-    let request = codec::encode(request);
+    let request = if context.feature_level() > level::OLDEST {
+        codec::encode(request)
+    } else {
+        match request.clone().for_previous_release() {
+            Ok(request) => codec::encode(&request),
+            Err(refusal) => return Ok(Err(refusal)),
+        }
+    };
     let response = peer.administer(AdministerRequest { request }).await?;
     match response.into_inner().outcome {
         Some(Outcome::Reply(reply)) => Ok(Ok(reply)),

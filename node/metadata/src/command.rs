@@ -12,7 +12,7 @@ use quorumfs_proto::scope::Owner;
 use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{
     ChunkId, Extent, FsError, InodeNumber, Machine, NewChunk, Outcome, RequestId, SessionId, Sha256,
-    Timestamp,
+    Timestamp, level,
 };
 use serde::{Deserialize, Serialize};
 
@@ -151,7 +151,7 @@ pub enum LogBody {
     /// this entry with an error, so that it cannot diverge from the others.
     #[display("raise the feature level to {level}")]
     RaiseFeatureLevel {
-        /// A level up to [`level::NEWEST`](crate::level::NEWEST).
+        /// A level up to [`level::NEWEST`].
         level: u32,
     },
     /// Makes every node keep a view of the state at this entry, so that the states can be compared.
@@ -337,11 +337,11 @@ pub enum LogBody {
         /// The token that the client has presented.
         token: TokenId,
     },
-    /// Stores a random key if the cluster has none yet, from [`level::OBJECTS`](crate::level::OBJECTS) on.
+    /// Stores a random key if the cluster has none yet, from [`level::OBJECTS`] on.
     #[display("set the cluster key")]
     SetClusterKey(ClusterKey),
     /// Like `EndSession`, for a session whose mount may return: its locks stay dormant. From
-    /// [`level::ABSENCES`](crate::level::ABSENCES) on.
+    /// [`level::ABSENCES`] on.
     #[display("expire session {session}")]
     ExpireSession {
         /// The session.
@@ -351,7 +351,7 @@ pub enum LogBody {
     #[display("change the identities")]
     ChangeIdentities(Box<Identities>),
     /// Like `EndSession`, for a mount that was unmounted, and so does not count as absent. From
-    /// [`level::FAILOVER`](crate::level::FAILOVER) on.
+    /// [`level::FAILOVER`] on.
     #[display("close session {session}")]
     CloseSession {
         /// The session.
@@ -359,13 +359,13 @@ pub enum LogBody {
     },
     /// Ends all sessions of a mount, and drops their dormant locks. Opening another then fails with
     /// [`FsError::AccessDenied`]. Fails like [`View::mount_of`](crate::View::mount_of). From
-    /// [`level::FAILOVER`](crate::level::FAILOVER) on.
+    /// [`level::FAILOVER`] on.
     #[display("fence the mount of session {session}")]
     FenceMount {
         /// A present or earlier session of the mount.
         session: SessionId,
     },
-    /// Adds, changes or removes a backup job. From [`level::BACKUP_JOBS`](crate::level::BACKUP_JOBS) on.
+    /// Adds, changes or removes a backup job. From [`level::BACKUP_JOBS`] on.
     #[display("change backup job {:016x}", id.0)]
     ChangeBackupJob {
         /// ID of the job's token.
@@ -373,7 +373,7 @@ pub enum LogBody {
         /// The change.
         change: JobChange,
     },
-    /// Like [`LogBody::SetToken`], for a token that has an owner. From [`level::TEAMS`](crate::level::TEAMS)
+    /// Like [`LogBody::SetToken`], for a token that has an owner. From [`level::TEAMS`]
     /// on.
     #[display("set token {:016x}", id.0)]
     SetTokenWithOwner {
@@ -385,7 +385,7 @@ pub enum LogBody {
         owner: Owner,
     },
     /// Like [`LogBody::ChangeIdentities`], and also replaces the credentials. From
-    /// [`level::THEFT`](crate::level::THEFT) on.
+    /// [`level::THEFT`] on.
     #[display("change the credentials")]
     ChangeCredentials {
         /// The new identities.
@@ -394,7 +394,7 @@ pub enum LogBody {
         credentials: Box<Credentials>,
     },
     /// Records who has created a token, an invitation or a backup job, unless that is gone. From
-    /// [`level::THEFT`](crate::level::THEFT) on.
+    /// [`level::THEFT`] on.
     #[display("set the provenance of {:016x}", id.0)]
     SetProvenance {
         /// ID of the token, invitation or job.
@@ -403,7 +403,7 @@ pub enum LogBody {
         provenance: Provenance,
     },
     /// Records that a machine has used a credential, unless that is gone or has too many uses. From
-    /// [`level::MACHINES`](crate::level::MACHINES) on.
+    /// [`level::MACHINES`] on.
     #[display("note the machine {}", machine.id)]
     NoteMachine {
         /// The credential.
@@ -412,7 +412,7 @@ pub enum LogBody {
         machine: Machine,
     },
     /// Begins or ends the fence of a machine, whose present mounts stay fenced afterwards. Fails with
-    /// [`FsError::NoSpace`] if there are too many. From [`level::MACHINES`](crate::level::MACHINES) on.
+    /// [`FsError::NoSpace`] if there are too many. From [`level::MACHINES`] on.
     #[display("change the fence of the machine {}", machine.id)]
     FenceMachine {
         /// The machine.
@@ -421,7 +421,7 @@ pub enum LogBody {
         is_fenced: bool,
     },
     /// Replaces the contact key of an API token, unless that is gone. From
-    /// [`level::MACHINES`](crate::level::MACHINES) on.
+    /// [`level::MACHINES`] on.
     #[display("set the contact key of {:016x}", id.0)]
     SetContactKey {
         /// ID of the token.
@@ -430,15 +430,15 @@ pub enum LogBody {
         key: quorumfs_proto::Sha256,
     },
     /// Replaces or removes the URL to which the nodes send their alerts. It may contain a secret. From
-    /// [`level::SHARES`](crate::level::SHARES) on.
+    /// [`level::SHARES`] on.
     #[display("change the webhook")]
     SetWebhook(Option<String>),
     /// Gives up the unlinked files that an expired session keeps for its mount, because space is low. From
-    /// [`level::RESUMPTION`](crate::level::RESUMPTION) on.
+    /// [`level::RESUMPTION`] on.
     #[display("release the unlinked files of the session {_0}")]
     DropDormantHolds(SessionId),
     /// Creates an API token that reaches only its own directories. From
-    /// [`level::ACTORS`](crate::level::ACTORS) on.
+    /// [`level::ACTORS`] on.
     #[display("set the limited token {:016x}", id.0)]
     SetLimitedToken {
         /// ID of the token.
@@ -447,7 +447,7 @@ pub enum LogBody {
         token: Token,
     },
     /// Creates or removes a share link. Fails with [`FsError::NoSpace`] if its issuer has too many, and with
-    /// [`FsError::NotFound`] if that is gone. From [`level::ACTORS`](crate::level::ACTORS) on.
+    /// [`FsError::NotFound`] if that is gone. From [`level::ACTORS`] on.
     #[display("set the share link {:016x}", id.0)]
     SetLink {
         /// The token on whose behalf the link serves; 0 on a node that requires no credentials.
@@ -458,7 +458,7 @@ pub enum LogBody {
         link: Option<crate::Link>,
     },
     /// Records an attempt to restore a path from a backup, or the end of that restore. Fails with
-    /// [`FsError::NoSpace`] if too many are unfinished. From [`level::RESTORES`](crate::level::RESTORES) on.
+    /// [`FsError::NoSpace`] if too many are unfinished. From [`level::RESTORES`] on.
     #[display("record a restore")]
     SetRestore {
         /// The path of the copy.
@@ -468,12 +468,12 @@ pub enum LogBody {
     },
     /// Replaces the users and groups, creates the accounts of new users, and revokes the tokens that no user
     /// has any more. Fails with [`FsError::Stale`] unless the epoch is the next one, and with
-    /// [`FsError::NoSpace`] if there are too many tokens. From [`level::USERS`](crate::level::USERS) on.
+    /// [`FsError::NoSpace`] if there are too many tokens. From [`level::USERS`] on.
     #[display("change the users")]
     ChangePeople(Box<crate::people::People>),
     /// Records the use of an API token or a share link. Fails with [`FsError::NotFound`] for an unknown link,
     /// and with [`FsError::FileTooLarge`] if it has too few bytes left. From
-    /// [`level::USERS`](crate::level::USERS) on.
+    /// [`level::USERS`] on.
     #[display("record a use")]
     NoteUse {
         /// The token, or the issuer of the link.
@@ -485,14 +485,14 @@ pub enum LogBody {
     },
     /// Like [`LogBody::Reclaim`], but only for the inodes about which all sessions have replied. That command
     /// first unlinks all of a removed tree, which adds rows. From
-    /// [`level::FULL_DISKS`](crate::level::FULL_DISKS) on.
+    /// [`level::FULL_DISKS`] on.
     #[display("free {work_max} rows")]
     FreeUnlinked {
         /// Maximum number of rows that this step frees.
         work_max: u32,
     },
     /// Like [`LogBody::ReclaimUnlinked`], but once all sessions have replied about the inode, it need not
-    /// wait for its turn in the queue. From [`level::FULL_DISKS`](crate::level::FULL_DISKS) on.
+    /// wait for its turn in the queue. From [`level::FULL_DISKS`] on.
     #[display("free inode {inode}")]
     FreeFile {
         /// The inode number.
@@ -500,6 +500,65 @@ pub enum LogBody {
         /// Maximum number of rows that this step frees.
         work_max: u32,
     },
+}
+
+impl LogBody {
+    /// Returns the feature level that the cluster needs before this body is proposed. Nothing is proposed below
+    /// [`level::OLDEST`], and a client's command has a level of its own, which the write path checks.
+    pub fn level(&self) -> u32 {
+        match self {
+            LogBody::FreeUnlinked { .. } | LogBody::FreeFile { .. } => level::FULL_DISKS,
+            LogBody::Call(_)
+            | LogBody::OpenSession { .. }
+            | LogBody::EndSession { .. }
+            | LogBody::ForgetSession { .. }
+            | LogBody::ReclaimUnlinked { .. }
+            | LogBody::Refuse { .. }
+            | LogBody::SetReplicas { .. }
+            | LogBody::RaiseFeatureLevel { .. }
+            | LogBody::Audit
+            | LogBody::Rewrite { .. }
+            | LogBody::Settle { .. }
+            | LogBody::OpenSessionWithKey { .. }
+            | LogBody::OpenContentSession { .. }
+            | LogBody::UnlinkedReplies { .. }
+            | LogBody::Reclaim { .. }
+            | LogBody::NoteSilences { .. }
+            | LogBody::CountForQuotas { .. }
+            | LogBody::SetToken { .. }
+            | LogBody::Snapshot(_)
+            | LogBody::PruneHistory { .. }
+            | LogBody::WriteLeases { .. }
+            | LogBody::ObserveTime { .. }
+            | LogBody::SetTimeBack
+            | LogBody::WalkOmissions { .. }
+            | LogBody::FinishPurge { .. }
+            | LogBody::Relocate { .. }
+            | LogBody::ChangeLayout { .. }
+            | LogBody::CreateMountToken { .. }
+            | LogBody::RemoveMountToken { .. }
+            | LogBody::OpenScopedSession { .. }
+            | LogBody::SetClusterKey(_)
+            | LogBody::ExpireSession { .. }
+            | LogBody::ChangeIdentities(_)
+            | LogBody::CloseSession { .. }
+            | LogBody::FenceMount { .. }
+            | LogBody::ChangeBackupJob { .. }
+            | LogBody::SetTokenWithOwner { .. }
+            | LogBody::ChangeCredentials { .. }
+            | LogBody::SetProvenance { .. }
+            | LogBody::NoteMachine { .. }
+            | LogBody::FenceMachine { .. }
+            | LogBody::SetContactKey { .. }
+            | LogBody::SetWebhook(_)
+            | LogBody::DropDormantHolds(_)
+            | LogBody::SetLimitedToken { .. }
+            | LogBody::SetLink { .. }
+            | LogBody::SetRestore { .. }
+            | LogBody::ChangePeople(_)
+            | LogBody::NoteUse { .. } => level::OLDEST,
+        }
+    }
 }
 
 /// Bytes that move to a new chunk, and where the extents that refer to them are.

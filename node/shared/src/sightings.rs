@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
+use quorumfs_metadata::LogBody;
 use quorumfs_metadata::TokenId;
 use quorumfs_metadata::machines::{CredentialId, USES_MAX};
 use quorumfs_node_cluster::administration::{AdminError, AdminRequest, ask_leader};
@@ -108,7 +109,17 @@ async fn record_pending((sightings, context): Parts) -> StepResult {
     }
     let used = sightings.used.lock().clone();
     for (token, link) in used {
-        match ask_leader(&context, AdminRequest::NoteUse(token, link, 0), LEADER_TIMEOUT).await {
+        match ask_leader(
+            &context,
+            AdminRequest::Commit(LogBody::NoteUse {
+                token,
+                link,
+                bytes: 0,
+            }),
+            LEADER_TIMEOUT,
+        )
+        .await
+        {
             // Otherwise the next request would be recorded again.
             Ok(_) => drop(context.catch_up().await),
             Err(AdminError::Rejected(_)) => {}
@@ -142,7 +153,10 @@ async fn record_unless_within(
     if is_due {
         let asked = ask_leader(
             context,
-            AdminRequest::NoteMachine(held, machine.clone()),
+            AdminRequest::Commit(LogBody::NoteMachine {
+                held,
+                machine: machine.clone(),
+            }),
             LEADER_TIMEOUT,
         )
         .await;

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorumfs_metadata::LogBody;
-use quorumfs_node_cluster::administration::{AdminError, AdminRequest, AdminResult};
+use quorumfs_node_cluster::administration::{
+    AdminError, AdminRequest, AdminResult, body_of_previous_release,
+};
 use quorumfs_node_cluster::membership::changes::{DataLoss, UnknownSlots};
 use quorumfs_node_leader::calls::LeaderCalls;
 use quorumfs_node_leader::leadership::Transfer;
@@ -80,15 +82,6 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
         }
         AdminRequest::BeginAudit => parts.auditor.begin().await.map_err(Refusal::from)?,
         AdminRequest::SetToken(id, token) => committed(parts.write_path.set_token(id, token).await)?,
-        AdminRequest::SetTokenWithOwner(id, token, owner) => {
-            commit(parts, LogBody::SetTokenWithOwner { id, token, owner }).await?;
-        }
-        AdminRequest::SetLimitedToken(id, token) => {
-            commit(parts, LogBody::SetLimitedToken { id, token }).await?
-        }
-        AdminRequest::SetLink(issuer, id, link) => {
-            commit(parts, LogBody::SetLink { issuer, id, link }).await?
-        }
         AdminRequest::CreateMountToken(id, token) => {
             mounts::create_token(leader(parts).await?.clone(), id, token).await??;
         }
@@ -111,22 +104,6 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
         AdminRequest::ChangeBackupJob(id, change) => {
             backups::change_job(leader(parts).await?, id, change).await??;
         }
-        AdminRequest::ChangeIdentities(next) => {
-            commit(parts, LogBody::ChangeIdentities(Box::new(next))).await?;
-        }
-        AdminRequest::ChangeCredentials(identities, credentials) => {
-            let body = LogBody::ChangeCredentials {
-                identities: Box::new(identities),
-                credentials: Box::new(credentials),
-            };
-            commit(parts, body).await?;
-        }
-        AdminRequest::SetProvenance(id, provenance) => {
-            commit(parts, LogBody::SetProvenance { id, provenance }).await?;
-        }
-        AdminRequest::NoteMachine(held, machine) => {
-            commit(parts, LogBody::NoteMachine { held, machine }).await?;
-        }
         AdminRequest::FenceMachine(machine, true) => {
             for ended in mounts::fence_machine(leader(parts).await?, machine).await?? {
                 node.metrics().mounts.closed(ended);
@@ -135,18 +112,12 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
         AdminRequest::FenceMachine(machine, is_fenced) => {
             commit(parts, LogBody::FenceMachine { machine, is_fenced }).await?;
         }
-        AdminRequest::SetContactKey(id, key) => {
-            commit(parts, LogBody::SetContactKey { id, key }).await?;
-        }
-        AdminRequest::SetRestore(path, attempt) => {
-            commit(parts, LogBody::SetRestore { path, attempt }).await?;
-        }
         AdminRequest::ChangePeople(next) => mounts::change_people(leader(parts).await?, next).await??,
-        AdminRequest::NoteUse(token, link, bytes) => {
-            commit(parts, LogBody::NoteUse { token, link, bytes }).await?;
-        }
-        AdminRequest::SetWebhook(url) => {
-            commit(parts, LogBody::SetWebhook(url)).await?;
+        AdminRequest::Commit(body) => commit(parts, body).await?,
+        other => {
+            let body = body_of_previous_release(other);
+            let unknown = || AdminError::Failed("the leader does not implement this request".to_string());
+            commit(parts, body.ok_or_else(unknown)?).await?;
         }
     }
     Ok(reply)
@@ -159,10 +130,13 @@ async fn leader(parts: &Components) -> Result<&Arc<LeaderCalls>, AdminError> {
     Ok(&parts.calls)
 }
 
-/// Commits `body`. A body that the previous release cannot decode must be refused here below its feature
-/// level.
+/// Commits `body`, unless the cluster is still below its feature level.
 async fn commit(parts: &Components, body: LogBody) -> Result<(), AdminError> {
-    Ok(mounts::commit(leader(parts).await?, body).await??)
+    let leader = leader(parts).await?;
+    if parts.context.feature_level() < body.level() {
+        return Err(AdminError::upgrade_incomplete());
+    }
+    Ok(mounts::commit(leader, body).await??)
 }
 
 /// Interprets the write path's response to a setting or an API token.

@@ -10,7 +10,7 @@ use quorumfs_metadata::backups::JobChange;
 use quorumfs_metadata::backups::restores::Attempt;
 use quorumfs_metadata::identities::{Credentials, Identities, Provenance};
 use quorumfs_metadata::machines::CredentialId;
-use quorumfs_metadata::{MountToken, Token, TokenId};
+use quorumfs_metadata::{LogBody, MountToken, Token, TokenId};
 use quorumfs_proto::layout::Slot;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{FsError, Machine, Name, Refusal, SessionId, Sha256};
@@ -23,8 +23,7 @@ use crate::membership::changes::ChangeError;
 /// The leader's response to an [`AdminRequest`].
 pub type AdminResult = Result<AdminReply, AdminError>;
 
-/// A request that only the leader can carry out. The sender has validated it, and has checked the feature
-/// level.
+/// A request that only the leader can carry out. The sender has validated it.
 ///
 /// Any request may arrive twice, also at different leaders. If it is not idempotent, it needs a case in
 /// [`AdminRequest::repeated`].
@@ -117,6 +116,9 @@ pub enum AdminRequest {
     /// Records the use of an API token or of one of its links, with the size of an upload. A repetition
     /// counts that size twice, which only makes the link accept less.
     NoteUse(TokenId, Option<TokenId>, u64),
+    /// Commits a log entry that needs no other work from the leader. A new operation uses this variant, which
+    /// replaces those that `previous_release.rs` translates.
+    Commit(LogBody),
 }
 
 impl AdminRequest {
@@ -158,6 +160,13 @@ pub enum AdminError {
 }
 
 impl AdminError {
+    /// Returns the refusal of a change that some members could not apply yet.
+    pub fn upgrade_incomplete() -> AdminError {
+        AdminError::Refused(
+            "this change needs the new version on all nodes; finish the upgrade, and try again".to_string(),
+        )
+    }
+
     /// Returns [`AdminError::Unavailable`] with the given reason.
     pub fn unavailable(reason: impl ToString) -> AdminError {
         AdminError::Unavailable(reason.to_string())

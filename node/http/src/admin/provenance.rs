@@ -8,6 +8,7 @@ use std::sync::Arc;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use quorumfs_api::access::CredentialView;
+use quorumfs_metadata::LogBody;
 use quorumfs_metadata::TokenId;
 use quorumfs_metadata::identities::{Credential, Provenance};
 use quorumfs_node_cluster::administration::AdminRequest;
@@ -67,7 +68,14 @@ impl Creator {
     /// Records this as the creator of the token, invitation or backup job `id`.
     pub(super) async fn record(&self, node: &Node, id: TokenId) -> Result<(), ApiError> {
         let context = &parts(node)?.context;
-        call_leader(node, AdminRequest::SetProvenance(id, self.0.clone())).await??;
+        call_leader(
+            node,
+            AdminRequest::Commit(LogBody::SetProvenance {
+                id,
+                provenance: self.0.clone(),
+            }),
+        )
+        .await??;
         // If this fails, this node only learns of the record a little later.
         let _ = context.catch_up().await;
         Ok(())

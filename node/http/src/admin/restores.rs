@@ -7,6 +7,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use quorumfs_api::errors;
 use quorumfs_api::restores::{OWED_MAX, RestoreAttempt, RestoreUpdate, UnfinishedRestore};
+use quorumfs_metadata::LogBody;
 use quorumfs_metadata::backups::restores::{Attempt, RESTORES_MAX};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
@@ -71,7 +72,10 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<UnfinishedRestor
 async fn update(State(node): State<Arc<Node>>, body: RequestBody) -> Result<StatusCode, ApiError> {
     let update: RestoreUpdate = json_body(body, r#"{"path": "projects", "attempt": null}"#)?;
     let attempt = update.attempt.map(checked).transpose()?;
-    let request = AdminRequest::SetRestore(decode_names(&update.path)?, attempt);
+    let request = AdminRequest::Commit(LogBody::SetRestore {
+        path: decode_names(&update.path)?,
+        attempt,
+    });
     match call_leader(&node, request).await? {
         Ok(_) => Ok(StatusCode::NO_CONTENT),
         Err(FsError::NoSpace) => Err(ErrorCode::TooManyRestores

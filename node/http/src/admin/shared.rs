@@ -14,7 +14,7 @@ use axum::response::{AppendHeaders, IntoResponse as _, Response};
 use axum::{Json, Router};
 use quorumfs_api::access::SharedPage;
 use quorumfs_api::errors;
-use quorumfs_metadata::{Link, TokenId};
+use quorumfs_metadata::{Link, LogBody, TokenId};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::connections::is_navigation;
 use quorumfs_node_gateway::files::Gateway;
@@ -285,7 +285,11 @@ pub(super) async fn upload(
     let delivery = links.gateway.receive_shared(inbox, rights, name, request).await?;
     // This also ends an upload whose link has been revoked meanwhile.
     let bytes = delivery.bytes().max(bytes_left.clamp(1, UPLOAD_BYTES_MIN));
-    let counted = AdminRequest::NoteUse(TokenId(share.issuer), Some(TokenId(id)), bytes);
+    let counted = AdminRequest::Commit(LogBody::NoteUse {
+        token: TokenId(share.issuer),
+        link: Some(TokenId(id)),
+        bytes,
+    });
     call_leader(&links.node, counted)
         .await?
         .map_err(|error| match error {

@@ -17,7 +17,7 @@ use axum::{Extension, Json};
 use quorumfs_api::access::{NewShare, ShareRequest};
 use quorumfs_api::errors;
 use quorumfs_api::time::rfc3339;
-use quorumfs_metadata::{Link, Token, TokenId, TokenScope, View};
+use quorumfs_metadata::{Link, LogBody, Token, TokenId, TokenScope, View};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body_or_none;
@@ -117,7 +117,15 @@ async fn create(
         upload_bytes_left: request.upload_bytes,
         last_use: None,
     };
-    let stored = call_leader(&node, AdminRequest::SetLink(id, link_id, Some(link))).await?;
+    let stored = call_leader(
+        &node,
+        AdminRequest::Commit(LogBody::SetLink {
+            issuer: id,
+            id: link_id,
+            link: Some(link),
+        }),
+    )
+    .await?;
     stored.map_err(|error| match error {
         FsError::NoSpace => ErrorCode::TooManyTokens
             .because("the token has the maximum number of share links")

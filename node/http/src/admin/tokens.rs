@@ -18,7 +18,7 @@ use quorumfs_api::access::{NewToken, S3Credentials, Scope, TokenRequest, TokenVi
 use quorumfs_api::errors;
 use quorumfs_api::identities::ContactKeyRequest;
 use quorumfs_metadata::people::{Holding, People};
-use quorumfs_metadata::{ClusterKey, MountToken, Token, TokenId, TokenScope, View};
+use quorumfs_metadata::{ClusterKey, LogBody, MountToken, Token, TokenId, TokenScope, View};
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_node_gateway::s3::syntax::key::alias_of;
 use quorumfs_proto::scope::{self, Owner};
@@ -448,7 +448,11 @@ pub(super) async fn remove(node: &Node, id: TokenId) -> Result<(), ApiError> {
     } else if is_known(parts, id)? {
         return set(node, id, None).await;
     } else {
-        AdminRequest::SetLink(issuer_of(parts.context.view(), id).await?, id, None)
+        AdminRequest::Commit(LogBody::SetLink {
+            issuer: issuer_of(parts.context.view(), id).await?,
+            id,
+            link: None,
+        })
     };
     call_leader(node, request).await??;
     // It is revoked even if this fails; this node then only accepts it a few seconds longer.
@@ -521,7 +525,7 @@ async fn set_contact_key(
         return Err(ErrorCode::NoSuchToken.because("only a token that all nodes know can have a contact key"));
     };
     let key = Sha256::of(request.contact_secret.as_bytes());
-    call_leader(&node, AdminRequest::SetContactKey(id, key)).await??;
+    call_leader(&node, AdminRequest::Commit(LogBody::SetContactKey { id, key })).await??;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -11,6 +11,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use quorumfs_api::errors;
 use quorumfs_api::health::{WebhookRequest, WebhookTest, WebhookView};
+use quorumfs_metadata::LogBody;
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_cluster::config::Webhook;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
@@ -108,7 +109,7 @@ async fn test(State(node): State<Arc<Node>>) -> Result<Json<WebhookTest>, ApiErr
 /// Commits the change, and waits until this node has applied it.
 async fn store(node: &Node, url: Option<String>) -> Result<(), ApiError> {
     let parts = parts(node)?;
-    call_leader(node, AdminRequest::SetWebhook(url)).await??;
+    call_leader(node, AdminRequest::Commit(LogBody::SetWebhook(url))).await??;
     confirmed_view(parts).await.map(drop)
 }
 

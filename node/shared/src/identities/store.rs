@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorumfs_metadata::identities::{Credentials, Identities, Stage};
-use quorumfs_metadata::{TokenId, View};
+use quorumfs_metadata::{LogBody, TokenId, View};
 use quorumfs_node_cluster::administration::{AdminError, AdminRequest, ask_leader};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_proto::NodeId;
@@ -132,8 +132,11 @@ async fn propose(
     credentials: Option<&Credentials>,
 ) -> Result<(), String> {
     let request = match credentials {
-        None => AdminRequest::ChangeIdentities(next.clone()),
-        Some(credentials) => AdminRequest::ChangeCredentials(next.clone(), credentials.clone()),
+        None => AdminRequest::Commit(LogBody::ChangeIdentities(Box::new(next.clone()))),
+        Some(credentials) => AdminRequest::Commit(LogBody::ChangeCredentials {
+            identities: Box::new(next.clone()),
+            credentials: Box::new(credentials.clone()),
+        }),
     };
     match ask_leader(context, request, TIMEOUT).await {
         Ok(_) => Ok(()),

@@ -12,6 +12,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use quorumfs_api::errors;
 use quorumfs_api::people::{SavedPeople, SavedUser};
+use quorumfs_metadata::LogBody;
 use quorumfs_metadata::people::{Group, Holding, Password, People, User};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::files::error::ApiError;
@@ -84,7 +85,15 @@ async fn end_links_beyond_reach(node: &Node) -> Result<(), ApiError> {
         if let Some((_, folders)) = people.standing(issuer)
             && !folders.iter().any(|folder| link.path.starts_with(folder))
         {
-            call_leader(node, AdminRequest::SetLink(issuer, id, None)).await??;
+            call_leader(
+                node,
+                AdminRequest::Commit(LogBody::SetLink {
+                    issuer,
+                    id,
+                    link: None,
+                }),
+            )
+            .await??;
         }
     }
     Ok(())
