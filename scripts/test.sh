@@ -5,7 +5,7 @@
 #   scripts/test.sh all                optimizes the build, and adds lints, the other tests and 1,000 simulation runs
 #   scripts/test.sh style              the checks of `all` that take seconds: formatting, scripts, import cycles, licences
 #   scripts/test.sh rest               only the steps that `all` adds to `scripts/test.sh` without arguments
-#   scripts/test.sh soak [MINUTES]     repeats every test and variant on new seeds for MINUTES (default 60)
+#   scripts/test.sh soak [MINUTES]     builds, then runs all tests once and the judges on new seeds for MINUTES (default 60); resumable
 #   scripts/test.sh sim [COUNT]        simulation runs with new seeds, until one fails or COUNT have passed
 #   scripts/test.sh quick              lints, documentation, unit tests
 #   scripts/test.sh cluster [FILTER]   all cluster tests, or those whose names contain FILTER
@@ -273,7 +273,7 @@ test_all_packages() {
   test_packages "$@"
   test_packages --scenario replacement
   test_packages --scenario drill
-  test_packages --scenario containers --moves "${moves:-2}"
+  test_packages --scenario containers --moves 2
 }
 
 test_sync() { test_packages --scenario sync; }
@@ -288,11 +288,6 @@ simulations() {
   simulate --hardware --count 3 --twice
   simulate --hardware --count $((count / 6 + 1))
   simulate --full --count $((count / 20 + 1))
-}
-random_simulations() {
-  simulate --seed "$seed" --count 1000
-  simulate --hardware --seed "$seed" --count 1000
-  simulate --full --seed "$seed" --count 200
 }
 
 first() {
@@ -356,22 +351,12 @@ case $part in
     install_missing dockerd:docker.io docker-compose:docker-compose
     # CTDB does not start without a list of nodes.
     install_missing ctdbd:ctdb ethtool:ethtool impacket-samrdump:python3-impacket
-    nomad=$(command -v nomad) || echo "NOT TESTED: Nomad. Put its program into the PATH"
-    end=$((SECONDS + 60 * ${2:-60}))
-    while [ $SECONDS -lt $end ]; do
-      seed=$(new_seed)
-      export QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed QUORUMFS_TEST_RESTORES=200 QUORUMFS_TEST_THEFTS=60 QUORUMFS_TEST_VOLUMES=60
-      export QUORUMFS_TEST_FAULTS=1000
-      meanwhile random_simulations 19
-      run "all()" "all tests with QUORUMFS_TEST_SEED=$seed PROPTEST_RNG_SEED=$seed" --run-ignored all
-      step "simulated scenarios" cargo scenarios --cargo-quiet --run-ignored all
-      step "lease model" cargo nextest run --cargo-quiet --workspace --test model --run-ignored all
-      moves=10 test_all_packages --seed "$seed" --cuts 20 --delay 30
-      test_sync
-      test_packages --scenario share
-      test_packages --scenario containers --engine docker --moves 10 ${nomad:+--nomad "$nomad"}
-      finish random_simulations
-    done
+    step "building the scenarios" cargo scenarios --cargo-quiet --no-run
+    step "building the lease model" cargo nextest run --cargo-quiet --workspace --test model --no-run
+    step "soak" python3 -B scripts/soak.py "${2:-60}" --programs "$QUORUMFS_BIN_DIR" --earlier "$target/earlier/$previous" \
+      --logs "$target/test-logs/systemd" --progress "$target/soak" --left-out "$left_out"
+    # Its report says what has passed, which is rarely all.
+    exit
     ;;
 esac
 echo "all passed in $SECONDS s"
