@@ -18,6 +18,7 @@ mod access;
 mod attempt;
 mod choice;
 mod cluster;
+mod disk;
 mod local_attempt;
 mod plan;
 mod settings;
@@ -26,6 +27,7 @@ mod source;
 mod summary;
 mod target;
 mod users;
+mod views;
 mod write;
 
 use std::os::unix::ffi::OsStrExt as _;
@@ -48,7 +50,9 @@ use self::settings::Settings;
 use self::source::Source;
 use self::target::Target;
 pub use self::users::is_in_use;
+use self::views::Live as _;
 use self::write::Writer;
+use super::connection::Progress;
 use super::generations::Generation;
 use super::local::{below, shown};
 use super::omissions::overlaps;
@@ -248,7 +252,8 @@ fn planned<'a>(source: &'a Source, target: &'a Target, options: &'a Restore) -> 
             target.shown(&target.to)
         );
     }
-    let plan = Plan::new(source, target, options)?;
+    let mut plan = Plan::new(source, target, options, Box::new(Progress::new("compared", None)))?;
+    plan.faults += source.faults;
     if options.mode == Mode::Show {
         plan.show()?;
     }

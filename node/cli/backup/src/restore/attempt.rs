@@ -14,6 +14,7 @@ use quorumfs_local::output::say_aside;
 use super::Mode;
 use super::cluster::Cluster;
 use super::source::Source;
+use super::views::Saved as _;
 use crate::local::{child, shown};
 use crate::omissions::{decoded, overlaps, rest_of, without_slash};
 

@@ -1,27 +1,30 @@
 //! The account of a restore: what is to be done with each selected entry, and then what has become of it.
 //! [`directories`] and [`entries`] compare the backup with the target.
 //!
-//! Planning changes nothing, except that it opens this user's own closed directories until the plan is
-//! dropped.
+//! Invariant: planning touches no disk, network or terminal itself. It asks [`Saved`] and [`Live`], and tells
+//! a [`Report`], so the same answers give the same plan.
 
 mod directories;
 mod entries;
+mod listed;
+mod logs;
 mod publicity;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, HashSet};
-use std::fs::{self, Permissions};
 
 use quorumfs_api::transfer::Details;
 
 use self::Action::{Add, Replace};
 use self::Outcome::{Failed, Kept};
 use self::State::{Done, Planned};
-pub(super) use self::entries::Listed;
+pub(super) use self::listed::Listed;
 use super::Restore;
 use super::sharing::{Origins, Space};
 use super::source::Source;
 use super::target::Target;
-use crate::connection::Progress;
+use super::views::{Live, Report, Saved};
 
 pub(super) const HAS_ENTRIES: &str =
     "a directory with entries exists there; move it away first, or use --delete";
@@ -29,13 +32,13 @@ pub(super) const COLLIDES: &str =
     "this disk takes its name for that of another entry; restore it alone, to another path";
 
 /// A selected entry has an action until the plan or the writer knows its outcome.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Planned(Action),
     Done(Outcome),
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     /// The target has no such entry.
     Add,
@@ -45,7 +48,7 @@ pub(super) enum Action {
     Update,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Added,
     Replaced,
@@ -90,16 +93,16 @@ impl Group {
 }
 
 /// Why an entry that only the target has is there.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Extra {
     Unwanted,
     /// The backup has omitted it, or it is outside the selection.
     Spared,
 }
 
-pub(super) struct Plan<'a> {
-    pub(super) source: &'a Source<'a>,
-    pub(super) target: &'a Target<'a>,
+pub(super) struct Plan<'a, S = Source<'a>, T = Target<'a>> {
+    pub(super) source: &'a S,
+    pub(super) target: &'a T,
     pub(super) options: &'a Restore,
     /// Parents come before their subdirectories.
     pub(super) groups: Vec<Group>,
@@ -111,15 +114,13 @@ pub(super) struct Plan<'a> {
     /// The drafts that other restores have left.
     pub(super) drafts: Vec<Vec<u8>>,
     pub(super) skipped: Vec<Vec<u8>>,
-    pub(super) origins: Origins<'a>,
+    pub(super) origins: Origins<'a, S>,
     pub(super) needed_bytes: u64,
     pub(super) written_bytes: u64,
     pub(super) deleted: u64,
     /// The failures that are not those of a selected entry.
     pub(super) faults: u64,
-    pub(super) progress: Progress,
-    /// The earlier permissions of the directories that this user had to open up.
-    pub(super) opened_up: BTreeMap<Vec<u8>, Permissions>,
+    pub(super) progress: Box<dyn Report>,
     /// The files of the target that may differ from the backup, and stay or have yet to be replaced.
     pub(super) unrestored_files: HashSet<Vec<u8>>,
     /// The target's inodes with several names that stand for an inode of the backup.
@@ -130,12 +131,13 @@ pub(super) struct Plan<'a> {
     named_buckets: HashSet<Vec<u8>>,
 }
 
-impl<'a> Plan<'a> {
+impl<'a, S: Saved, T: Live> Plan<'a, S, T> {
     pub(super) fn new(
-        source: &'a Source,
-        target: &'a Target,
+        source: &'a S,
+        target: &'a T,
         options: &'a Restore,
-    ) -> anyhow::Result<Plan<'a>> {
+        progress: Box<dyn Report>,
+    ) -> anyhow::Result<Self> {
         let mut plan = Plan {
             source,
             target,
@@ -150,17 +152,16 @@ impl<'a> Plan<'a> {
             needed_bytes: 0,
             written_bytes: 0,
             deleted: 0,
-            faults: source.faults,
-            progress: Progress::new("compared", None),
-            opened_up: BTreeMap::new(),
+            faults: 0,
+            progress,
             unrestored_files: HashSet::new(),
             claimed: HashSet::new(),
-            listed_directories: HashSet::from([target.to.clone()]),
+            listed_directories: HashSet::from([target.to().to_vec()]),
             named_buckets: HashSet::new(),
         };
         plan.plan_ancestors()?;
         let mut space = Space::default();
-        for (path, listing) in &source.listings {
+        for (path, listing) in source.listings() {
             let group = plan.plan_group(path, listing, &mut space)?;
             plan.groups.push(group);
         }
@@ -214,16 +215,6 @@ impl<'a> Plan<'a> {
 
     pub(super) fn changes_anything(&self) -> bool {
         self.replaces_anything() || self.items().any(|item| item.state == Planned(Add))
-    }
-}
-
-impl Drop for Plan<'_> {
-    fn drop(&mut self) {
-        for (path, permissions) in std::mem::take(&mut self.opened_up).into_iter().rev() {
-            if let Ok(directory) = self.target.root.below(&path) {
-                let _ = fs::set_permissions(directory.entry().path(), permissions);
-            }
-        }
     }
 }
 

@@ -21,6 +21,7 @@ use super::cluster::Cluster;
 use super::plan::Outcome::{Failed, Skipped};
 use super::plan::Plan;
 use super::plan::State::Done;
+use super::views::{Live as _, Saved as _};
 use super::{Counts, Mode, Restored, access};
 use crate::local::shown;
 use crate::omissions::{decoded, plugin_state, rest_of};

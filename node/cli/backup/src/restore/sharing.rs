@@ -3,37 +3,36 @@
 //! Invariant: an [`Origin`] may change at any time, so its user checks it first.
 
 use std::collections::{HashMap, HashSet};
-use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 
 use anyhow::Context as _;
-use quorumfs_local::tree::{Directory, split};
-use quorumfs_proto::{FileKind, Timestamp};
+use quorumfs_local::tree::split;
+use quorumfs_proto::FileKind;
 
-use super::source::{MISSING, Source};
-use super::target::Target;
+use super::source::MISSING;
+use super::views::{Found as _, Live, Saved, Status, Tree as _};
 use crate::digest::Digest;
 use crate::manifest::Record;
-use crate::metadata::mtime_of;
 
 /// A file in the target that has the right data.
 #[derive(Clone)]
 pub(super) struct Origin {
     pub(super) path: Vec<u8>,
-    status: (u64, u64, Timestamp),
+    status: Status,
 }
 
 impl Origin {
-    fn new(path: &[u8], found: &fs::Metadata) -> Origin {
+    fn new(path: &[u8], found: Status) -> Origin {
         Origin {
             path: path.to_vec(),
-            status: (found.ino(), found.len(), mtime_of(found)),
+            status: found,
         }
     }
 
     /// Whether `found` is still that file, unmodified.
-    pub(super) fn is(&self, found: &fs::Metadata) -> bool {
-        self.status == (found.ino(), found.len(), mtime_of(found))
+    pub(super) fn is(&self, found: Status) -> bool {
+        self.status.inode == found.inode
+            && self.status.bytes == found.bytes
+            && self.status.mtime == found.mtime
     }
 }
 
@@ -45,8 +44,8 @@ fn link_key(record: &Record) -> LinkKey {
 }
 
 /// The files from which others get their inode or their data.
-pub(super) struct Origins<'a> {
-    source: &'a Source<'a>,
+pub(super) struct Origins<'a, S> {
+    source: &'a S,
     links: HashMap<LinkKey, Origin>,
     data: HashMap<Digest, Origin>,
     /// For each inode of the target with several names, and its counterpart in the backup, how many of these
@@ -54,8 +53,8 @@ pub(super) struct Origins<'a> {
     replaced_names: HashMap<(u64, LinkKey), u64>,
 }
 
-impl<'a> Origins<'a> {
-    pub(super) fn new(source: &'a Source<'a>) -> Origins<'a> {
+impl<'a, S: Saved> Origins<'a, S> {
+    pub(super) fn new(source: &'a S) -> Self {
         Origins {
             source,
             links: HashMap::new(),
@@ -75,22 +74,22 @@ impl<'a> Origins<'a> {
     }
 
     /// Notes that `record` replaces one name of `old`.
-    pub(super) fn add_replaced(&mut self, record: &Record, old: &fs::Metadata) {
-        if record.version.is_linked && old.nlink() > 1 {
+    pub(super) fn add_replaced(&mut self, record: &Record, old: Status) {
+        if record.version.is_linked && old.links > 1 {
             *self
                 .replaced_names
-                .entry((old.ino(), link_key(record)))
+                .entry((old.inode, link_key(record)))
                 .or_default() += 1;
         }
     }
 
     /// Whether all names of `old` are to be names of the file `record`.
-    pub(super) fn replaces_all_names(&self, record: &Record, old: &fs::Metadata) -> bool {
-        old.nlink() == 1 || self.replaced_names.get(&(old.ino(), link_key(record))) == Some(&old.nlink())
+    pub(super) fn replaces_all_names(&self, record: &Record, old: Status) -> bool {
+        old.links == 1 || self.replaced_names.get(&(old.inode, link_key(record))) == Some(&old.links)
     }
 
     /// Notes that `found` has the data and the metadata of `record`.
-    pub(super) fn add(&mut self, record: &Record, path: &[u8], found: &fs::Metadata) {
+    pub(super) fn add(&mut self, record: &Record, path: &[u8], found: Status) {
         if record.version.is_linked {
             self.links
                 .entry(link_key(record))
@@ -99,7 +98,7 @@ impl<'a> Origins<'a> {
         self.add_data(record, path, found);
     }
 
-    pub(super) fn add_data(&mut self, record: &Record, path: &[u8], found: &fs::Metadata) {
+    pub(super) fn add_data(&mut self, record: &Record, path: &[u8], found: Status) {
         if let Some(digest) = self.source.shared_digest(record) {
             self.data.insert(digest, Origin::new(path, found));
         }
@@ -127,38 +126,39 @@ pub(super) struct Space {
 impl Space {
     /// Adds a pending entry of the backup's directory `saved`, which replaces `old`. Fails if its data is
     /// missing.
-    pub(super) fn add(
+    pub(super) fn add<S: Saved>(
         &mut self,
         record: &Record,
-        saved: Option<&Directory>,
-        old: Option<&fs::Metadata>,
-        source: &Source,
-        target: &Target,
+        saved: Option<&S::Tree>,
+        old: Option<Status>,
+        source: &S,
+        target: &impl Live,
     ) -> anyhow::Result<()> {
         if record.version.kind != FileKind::File {
             return Ok(());
         }
-        let found = saved.map(|saved| saved.find(split(&record.path).1)).transpose();
+        let found = saved
+            .map(|saved| saved.look_up(split(&record.path).1))
+            .transpose();
         let found = found.context("cannot read it in the backup")?.flatten();
-        let (_, found) = found.filter(|(_, found)| found.is_file()).context(MISSING)?;
-        let stored = |found: &fs::Metadata| found.len().min(found.blocks().saturating_mul(512));
+        let found = found.map(|found| found.status());
+        let found = found
+            .filter(|found| found.kind == FileKind::File)
+            .context(MISSING)?;
         self.written_bytes = self.written_bytes.saturating_add(record.version.size);
-        if let Some(old) = old.filter(|_| target.storage.frees_replaced_files()) {
-            self.freed_bytes += stored(old);
-            self.freed_bytes_max = self.freed_bytes_max.max(stored(old));
+        if let Some(old) = old.filter(|_| target.frees_replaced_files()) {
+            self.freed_bytes += old.stored_bytes;
+            self.freed_bytes_max = self.freed_bytes_max.max(old.stored_bytes);
         }
-        match source
-            .shared_digest(record)
-            .filter(|_| target.storage.shares_data())
-        {
-            Some(digest) => drop(self.shared.insert(digest, stored(&found))),
+        match source.shared_digest(record).filter(|_| target.shares_data()) {
+            Some(digest) => drop(self.shared.insert(digest, found.stored_bytes)),
             None if record.version.is_linked && !self.linked.insert(record.version.inode) => {}
-            None => self.other_bytes += stored(&found),
+            None => self.other_bytes += found.stored_bytes,
         }
         Ok(())
     }
 
-    pub(super) fn needed(&self, origins: &Origins) -> u64 {
+    pub(super) fn needed<S>(&self, origins: &Origins<S>) -> u64 {
         let is_new = |digest: &Digest| !origins.data.contains_key(digest);
         let shared: u64 = self
             .shared

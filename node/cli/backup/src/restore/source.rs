@@ -17,26 +17,18 @@ use quorumfs_local::output::say_aside;
 use quorumfs_local::tree::{Directory, Entry, split};
 use quorumfs_proto::FileKind;
 
+use super::views::{Listing, Saved};
 use crate::description::{Description, FILES, IN_FLIGHT, MANIFEST};
-use crate::digest::Digest;
+use crate::digest::{self, Digest};
 use crate::generations::{Generation, generations};
-use crate::local::{below, child, kind_of, shown};
+use crate::local::{below, child, kind_of, open_own, shown};
 use crate::manifest::{Backup, Record, UNKNOWN};
-use crate::omissions::{overlaps, rest_of};
+use crate::omissions::{Omissions, overlaps, rest_of};
 use crate::{metadata, records, side_file};
 
 /// A mount copies a range of up to this size instead of sharing it.
 const UNSHARED_BYTES_MAX: u64 = 32 << 10;
 pub(super) const MISSING: &str = "it is missing from the backup; try another generation";
-
-/// The offsets of the records of one directory.
-#[derive(Default)]
-pub(super) struct Listing {
-    /// The directory itself; `None` for the parent of a single selected file.
-    pub(super) own: Option<u64>,
-    /// Its entries other than directories.
-    pub(super) entries: Vec<u64>,
-}
 
 pub(super) struct Source<'a> {
     pub(super) generation: &'a Generation,
@@ -47,7 +39,7 @@ pub(super) struct Source<'a> {
     pub(super) files: Directory,
     pub(super) has_manifest: bool,
     /// Parents sort before their subdirectories.
-    pub(super) listings: BTreeMap<Vec<u8>, Listing>,
+    listings: BTreeMap<Vec<u8>, Listing>,
     /// The number of faults that were named, and that no listed entry accounts for.
     pub(super) faults: u64,
     records: File,
@@ -129,27 +121,6 @@ impl<'a> Source<'a> {
         paths.filter(|path| overlaps(path, &self.top))
     }
 
-    pub(super) fn record(&self, offset: u64) -> anyhow::Result<Record> {
-        records::read_at(&self.records, offset).context("cannot read the backup's manifest; check its disk")
-    }
-
-    /// Whether `path` is a selected entry.
-    pub(super) fn contains(&self, path: &[u8]) -> bool {
-        self.paths.binary_search(&self.hasher.hash_one(path)).is_ok()
-    }
-
-    /// Returns the digest of `record` if another selected file may have it too, and can share its data. Only
-    /// these digests are worth remembering.
-    pub(super) fn shared_digest(&self, record: &Record) -> Option<Digest> {
-        let digest = record
-            .digest
-            .filter(|_| record.version.size > UNSHARED_BYTES_MAX)?;
-        let first = self
-            .digests
-            .partition_point(|other| *other < beginning_of(&digest));
-        (self.digests.get(first + 1) == Some(&beginning_of(&digest))).then_some(digest)
-    }
-
     fn sort(&mut self) {
         self.paths.sort_unstable();
         self.digests.sort_unstable();
@@ -157,18 +128,6 @@ impl<'a> Source<'a> {
 
     pub(super) fn is_directory(&self) -> bool {
         self.listings.contains_key(&self.top) && self.listings[&self.top].own.is_some()
-    }
-
-    /// Returns the metadata of the directory at `path`, selected or not, if the backup has it.
-    pub(super) fn directory(&self, path: &[u8]) -> Option<Details> {
-        let selected = self.listings.get(path).and_then(|listing| listing.own);
-        let record = match selected.or(self.others.get(path).copied()) {
-            Some(offset) => self.record(offset).ok(),
-            None if self.has_manifest => None,
-            None => self.describe(path).ok()?,
-        };
-        let record = record.filter(|record| record.version.kind == FileKind::Directory)?;
-        Some(record.details)
     }
 
     fn add(&mut self, offset: u64, record: Record) {
@@ -305,6 +264,63 @@ impl<'a> Source<'a> {
     fn fault(&mut self, path: &[u8], reason: &str) {
         self.faults += 1;
         say_aside!("{}: {reason}", shown(path));
+    }
+}
+
+impl Saved for Source<'_> {
+    type Tree = Directory;
+
+    fn top(&self) -> &[u8] {
+        &self.top
+    }
+
+    fn listings(&self) -> &BTreeMap<Vec<u8>, Listing> {
+        &self.listings
+    }
+
+    fn record(&self, offset: u64) -> anyhow::Result<Record> {
+        records::read_at(&self.records, offset).context("cannot read the backup's manifest; check its disk")
+    }
+
+    fn contains(&self, path: &[u8]) -> bool {
+        self.paths.binary_search(&self.hasher.hash_one(path)).is_ok()
+    }
+
+    fn shared_digest(&self, record: &Record) -> Option<Digest> {
+        let digest = record
+            .digest
+            .filter(|_| record.version.size > UNSHARED_BYTES_MAX)?;
+        let first = self
+            .digests
+            .partition_point(|other| *other < beginning_of(&digest));
+        (self.digests.get(first + 1) == Some(&beginning_of(&digest))).then_some(digest)
+    }
+
+    fn directory(&self, path: &[u8]) -> Option<Details> {
+        let selected = self.listings.get(path).and_then(|listing| listing.own);
+        let record = match selected.or(self.others.get(path).copied()) {
+            Some(offset) => self.record(offset).ok(),
+            None if self.has_manifest => None,
+            None => self.describe(path).ok()?,
+        };
+        let record = record.filter(|record| record.version.kind == FileKind::Directory)?;
+        Some(record.details)
+    }
+
+    fn read_digest(&self, path: &[u8]) -> io::Result<Digest> {
+        digest::of_file(&open_own(&self.files.place(path)?)?)
+    }
+
+    fn files(&self) -> &Directory {
+        &self.files
+    }
+
+    fn omissions(&self) -> &Omissions {
+        &self.generation.omissions
+    }
+
+    fn settings(&self) -> Option<&SavedSettings> {
+        self.settings.as_ref()
     }
 }
 

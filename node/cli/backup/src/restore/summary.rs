@@ -9,6 +9,7 @@ use super::plan::Action::{Add, Replace, Update};
 use super::plan::Outcome::{Added, Equal, Failed, Kept, Own, Replaced, Skipped};
 use super::plan::State::{Done, Planned};
 use super::plan::{Extra, Group, Plan};
+use super::views::{Live as _, Saved as _};
 use super::{Mode, Restored};
 
 /// The maximum number of extra entries that are named.

@@ -3,8 +3,8 @@
 //! Paths are relative to [`Target::root`], which is the root of a cluster or an existing local directory.
 
 use std::cell::{OnceCell, RefCell};
-use std::collections::HashSet;
-use std::fs::{self, File};
+use std::collections::{BTreeMap, HashSet};
+use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
@@ -18,10 +18,12 @@ use quorumfs_local::tree::{Directory, relative, split};
 
 use super::access;
 use super::cluster::Cluster;
+use super::disk::OnDisk;
 use super::source::Source;
+use super::views::{Live, Saved as _, ancestors_of};
 use crate::description::is_in_generation;
 use crate::generations::Generation;
-use crate::local::{child, sync};
+use crate::local::{below, child, open_up, sync};
 use crate::metadata::{Abilities, mtime_of, set_mtime};
 use crate::omissions::{decoded, rest_of, without_slash};
 
@@ -35,6 +37,8 @@ pub(super) struct Target<'a> {
     top_bytes: usize,
     pub(super) storage: Storage<'a>,
     pub(super) abilities: Abilities,
+    /// The earlier permissions of the directories that this user had to open up, and must close again.
+    opened_up: RefCell<BTreeMap<Vec<u8>, Permissions>>,
 }
 
 /// What holds the target, and thus what a restore can rely on.
@@ -56,16 +60,6 @@ pub(super) struct InCluster<'a> {
 }
 
 impl Storage<'_> {
-    /// Whether a copy of a file in the target takes no space, and reads no data.
-    pub(super) fn shares_data(&self) -> bool {
-        matches!(self, Storage::Cluster(_))
-    }
-
-    /// Whether a replaced file gives its space back. In a cluster, the snapshot keeps it.
-    pub(super) fn frees_replaced_files(&self) -> bool {
-        matches!(self, Storage::Local)
-    }
-
     /// Whether any mode, owner and time can be stored, also for a symbolic link.
     pub(super) fn stores_any_status(&self) -> bool {
         matches!(self, Storage::Cluster(_))
@@ -74,14 +68,6 @@ impl Storage<'_> {
     /// Makes `file` a reflink of the backup's file `saved`. Returns `false` if that is impossible.
     pub(super) fn clone_file(&self, saved: &File, file: &File) -> bool {
         matches!(self, Storage::Local) && rustix::fs::ioctl_ficlone(file, saved).is_ok()
-    }
-
-    /// Returns where a cluster's `path` is in the backup, if the backup mirrors it.
-    fn in_backup<'p>(&self, path: &'p [u8]) -> Option<&'p [u8]> {
-        match self {
-            Storage::Local => None,
-            Storage::Cluster(state) => rest_of(path, &state.mirrored).map(without_slash),
-        }
     }
 }
 
@@ -111,6 +97,7 @@ impl<'a> Target<'a> {
             to: rest.to_vec(),
             root_name,
             top_bytes: source.top.len(),
+            opened_up: RefCell::default(),
             storage: Storage::Local,
         })
     }
@@ -141,6 +128,7 @@ impl<'a> Target<'a> {
             root_name: "/".into(),
             abilities: Abilities::ALL,
             top_bytes: source.top.len(),
+            opened_up: RefCell::default(),
             storage: Storage::Cluster(InCluster {
                 cluster,
                 mirrored,
@@ -151,33 +139,9 @@ impl<'a> Target<'a> {
         })
     }
 
-    /// Returns the path of the copy of the selected entry `path`.
-    pub(super) fn path_of(&self, path: &[u8]) -> Vec<u8> {
-        match without_slash(&path[self.top_bytes..]) {
-            [] => self.to.clone(),
-            rest => child(&self.to, rest),
-        }
-    }
-
-    /// Returns `path` as text for a message.
-    pub(super) fn shown(&self, path: &[u8]) -> String {
-        let whole = crate::local::below(&self.root_name, path);
-        printable_path(&whole)
-    }
-
-    /// Returns the paths above the copy, beginning with the root.
-    pub(super) fn ancestors(&self) -> Vec<&[u8]> {
-        ancestors_of(&self.to)
-    }
-
-    /// Returns the metadata that the backup has for the cluster's directory `path`.
-    pub(super) fn saved_ancestor(&self, source: &Source, path: &[u8]) -> Option<Details> {
-        source.directory(self.storage.in_backup(path)?)
-    }
-
     /// Returns a directory above the selection that keeps users out in the backup, and is not above the copy.
     pub(super) fn missing_private_ancestor<'s>(&self, source: &'s Source) -> Option<&'s [u8]> {
-        let copy = self.storage.in_backup(&self.to);
+        let copy = self.in_backup(&self.to);
         let mut above = ancestors_of(&source.top).into_iter();
         above.rfind(|path| {
             copy.is_none_or(|copy| rest_of(copy, path).is_none())
@@ -187,22 +151,9 @@ impl<'a> Target<'a> {
         })
     }
 
-    /// Whether the directory `path` is itself excluded from snapshots.
-    pub(super) fn is_excluded(&self, path: &[u8]) -> bool {
-        matches!(&self.storage, Storage::Cluster(state) if state.cluster.excluded.contains(path))
-    }
-
-    /// Returns the buckets that anybody can read, parents first.
-    pub(super) fn public_buckets(&self) -> &[Vec<u8>] {
-        match &self.storage {
-            Storage::Local => &[],
-            Storage::Cluster(state) => &state.public_buckets,
-        }
-    }
-
     /// Whether the copy goes to the path from which it was backed up.
     pub(super) fn is_in_place(&self, source: &Source) -> bool {
-        self.storage.in_backup(&self.to) == Some(&source.top)
+        self.in_backup(&self.to) == Some(&source.top)
     }
 
     /// Returns what `df` shows as free, unless that is unknown or says nothing.
@@ -245,6 +196,11 @@ impl<'a> Target<'a> {
             .context("cannot open the before-restore snapshot")?;
         state.saved.get_or_init(|| saved);
         Ok(Some(name))
+    }
+
+    /// Notes that the directory `path` has its final permissions, so that it is not closed again.
+    pub(super) fn note_finished(&self, path: &[u8]) {
+        self.opened_up.borrow_mut().remove(path);
     }
 
     /// Notes that the restore has added a name to the file `found`, which explains its new change time.
@@ -298,9 +254,72 @@ impl<'a> Target<'a> {
     }
 }
 
-/// Returns the paths above `path`, beginning with the root.
-pub(super) fn ancestors_of(path: &[u8]) -> Vec<&[u8]> {
-    let slashes = (0..path.len()).filter(|index| path[*index] == b'/');
-    let ends = (!path.is_empty()).then_some(0).into_iter().chain(slashes);
-    ends.map(|end| &path[..end]).collect()
+impl Live for Target<'_> {
+    type Found = OnDisk;
+    type Tree = Directory;
+
+    fn root(&self) -> &Directory {
+        &self.root
+    }
+
+    fn to(&self) -> &[u8] {
+        &self.to
+    }
+
+    fn top_bytes(&self) -> usize {
+        self.top_bytes
+    }
+
+    fn in_backup<'p>(&self, path: &'p [u8]) -> Option<&'p [u8]> {
+        match &self.storage {
+            Storage::Local => None,
+            Storage::Cluster(state) => rest_of(path, &state.mirrored).map(without_slash),
+        }
+    }
+
+    fn shown(&self, path: &[u8]) -> String {
+        printable_path(&below(&self.root_name, path))
+    }
+
+    fn is_excluded(&self, path: &[u8]) -> bool {
+        matches!(&self.storage, Storage::Cluster(state) if state.cluster.excluded.contains(path))
+    }
+
+    fn public_buckets(&self) -> &[Vec<u8>] {
+        match &self.storage {
+            Storage::Local => &[],
+            Storage::Cluster(state) => &state.public_buckets,
+        }
+    }
+
+    fn shares_data(&self) -> bool {
+        matches!(self.storage, Storage::Cluster(_))
+    }
+
+    fn frees_replaced_files(&self) -> bool {
+        matches!(self.storage, Storage::Local)
+    }
+
+    fn has_details(&self, found: &OnDisk, details: &Details) -> io::Result<bool> {
+        self.abilities.is_at(details, found.entry()?)
+    }
+
+    fn open_up(&self, path: &[u8], found: &OnDisk) -> io::Result<()> {
+        if !self.abilities.owners
+            && let Some(permissions) = open_up(&found.place, &found.metadata)?
+        {
+            self.opened_up.borrow_mut().insert(path.to_vec(), permissions);
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Target<'_> {
+    fn drop(&mut self) {
+        for (path, permissions) in self.opened_up.take().into_iter().rev() {
+            if let Ok(directory) = self.root.below(&path) {
+                let _ = fs::set_permissions(directory.entry().path(), permissions);
+            }
+        }
+    }
 }

@@ -19,6 +19,7 @@ use super::plan::Action::Replace;
 use super::plan::Plan;
 use super::plan::State::Planned;
 use super::target::{Storage, Target};
+use super::views::{Live as _, Saved as _};
 use crate::local::child;
 
 /// Keeps a request within the node's limit, however its paths are escaped.

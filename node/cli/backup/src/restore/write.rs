@@ -24,6 +24,7 @@ use super::plan::State::{Done, Planned};
 use super::plan::{COLLIDES, Extra, Group, Item, Listed, Plan, State};
 use super::source::Source;
 use super::target::Target;
+use super::views::{Live as _, Saved as _};
 use crate::connection::Progress;
 use crate::local::child;
 use crate::manifest::Record;
@@ -65,7 +66,7 @@ struct Unstored {
 
 impl<'a, 'b> Writer<'a, 'b> {
     pub(super) fn new(plan: &'a mut Plan<'b>) -> Self {
-        plan.progress = Progress::new("restored", Some(plan.written_bytes));
+        plan.progress = Box::new(Progress::new("restored", Some(plan.written_bytes)));
         Writer {
             source: plan.source,
             target: plan.target,
@@ -437,7 +438,7 @@ impl<'a, 'b> Writer<'a, 'b> {
         let directory = self.target.root.below(path)?;
         let saved = access::keeping_block(saved, &metadata::read(directory.entry())?);
         metadata::set(&saved, directory.entry())?;
-        self.plan.opened_up.remove(path);
+        self.target.note_finished(path);
         // Another restore may be adding entries, which changes the time.
         let mtime = metadata::mtime_of(&directory.entry().file().metadata()?);
         ensure!(

@@ -1,43 +1,42 @@
 //! Plans the selected directories and those above them, and finds the entries that only the target has.
 
 use std::io;
-use std::os::unix::fs::FileTypeExt as _;
 
 use anyhow::{bail, ensure};
 use quorumfs_api::transfer::Details;
 use quorumfs_api_client::files::ATTACHMENTS;
-use quorumfs_local::tree::{Draft, Entry, Place, split};
+use quorumfs_local::tree::{Draft, split};
+use quorumfs_proto::FileKind;
 
 use super::Action::{Add, Replace, Update};
 use super::Outcome::{Added, Equal, Failed, Kept, Own, Replaced, Skipped};
 use super::State::{Done, Planned};
-use super::entries::Listed;
+use super::listed::Listed;
 use super::{COLLIDES, Extra, Group, Item, Plan, State};
-use crate::local::{child, open_up};
-use crate::metadata;
+use crate::local::child;
 use crate::omissions::rest_of;
 use crate::restore::sharing::Space;
-use crate::restore::source::Listing;
+use crate::restore::views::{Found as _, Listing, Live, Saved, Tree as _, ancestors_of};
 use crate::restore::{Mode, access};
 
-impl Plan<'_> {
+impl<S: Saved, T: Live> Plan<'_, S, T> {
     pub(super) fn plan_ancestors(&mut self) -> anyhow::Result<()> {
         let Plan { source, target, .. } = *self;
         self.claims_root = self.may_claim_root()?;
         let mut is_excluded = false;
-        for path in target.ancestors() {
-            let saved = target.saved_ancestor(source, path);
+        for path in ancestors_of(target.to()) {
+            let saved = self.saved_ancestor(path);
             is_excluded |= target.is_excluded(path);
-            let is_ours = match (target.root.find(path)?, &saved) {
+            let is_ours = match (target.root().look_up(path)?, &saved) {
                 (None, _) => true,
-                (Some((_, found)), _) if !found.is_dir() => {
+                (Some(found), _) if !found.status().is_directory() => {
                     bail!(
                         "{} is not a directory; move it away, or choose another target",
                         target.shown(path)
                     )
                 }
-                (Some((place, _)), Some(saved)) => {
-                    (path.is_empty() && self.claims_root) || is_unfinished(&place, saved)?
+                (Some(found), Some(saved)) => {
+                    (path.is_empty() && self.claims_root) || access::is_unfinished(&found.details()?, saved)
                 }
                 (Some(_), None) => false,
             };
@@ -51,32 +50,37 @@ impl Plan<'_> {
                 self.ancestors.push((path.to_vec(), saved));
             }
         }
-        if is_excluded && let Some((place, _)) = target.root.find(&target.to)? {
-            let saved = source.directory(&source.top);
+        if is_excluded && let Some(found) = target.root().look_up(target.to())? {
+            let saved = source.directory(source.top());
             ensure!(
-                saved.is_some_and(|saved| is_unfinished(&place, &saved).unwrap_or(false)),
+                saved.is_some_and(|saved| found
+                    .details()
+                    .is_ok_and(|live| access::is_unfinished(&live, &saved))),
                 "{} is in a directory that is excluded from snapshots, so nothing could bring it back; restore to a new path with --to",
-                target.shown(&target.to)
+                target.shown(target.to())
             );
         }
         Ok(())
     }
 
+    /// Returns the metadata that the backup has for the cluster's directory `path`.
+    fn saved_ancestor(&self, path: &[u8]) -> Option<Details> {
+        self.source.directory(self.target.in_backup(path)?)
+    }
+
     /// Whether the target is a cluster whose root is empty and open, so that its permissions protect nothing,
     /// and the saved root is selected or protects the selection.
     fn may_claim_root(&self) -> io::Result<bool> {
-        let Some(saved) = self.target.saved_ancestor(self.source, b"") else {
+        let Some(saved) = self.saved_ancestor(b"") else {
             return Ok(false);
         };
-        let root = self.target.root.entry();
+        let root = self.target.root();
         let open = Details {
             mode: 0o755,
             ..Details::default()
         };
-        let is_needed = self.target.to.is_empty() || access::is_wider(&open, &saved);
-        Ok(is_needed
-            && !access::is_wider(&open, &metadata::read(root)?)
-            && root.path().read_dir()?.next().is_none())
+        let is_needed = self.target.to().is_empty() || access::is_wider(&open, &saved);
+        Ok(is_needed && !access::is_wider(&open, &root.details()?) && root.is_empty()?)
     }
 
     /// Plans the backup's directory `path` and its entries other than directories.
@@ -87,14 +91,13 @@ impl Plan<'_> {
         space: &mut Space,
     ) -> anyhow::Result<Group> {
         let mut group = Group {
-            path: split(&self.target.to).0.to_vec(),
+            path: split(self.target.to()).0.to_vec(),
             own: None,
-            entries: Vec::from_iter(
-                listing
-                    .entries
-                    .iter()
-                    .map(|offset| Item::new(*offset, Planned(Add))),
-            ),
+            entries: listing
+                .entries
+                .iter()
+                .map(|offset| Item::new(*offset, Planned(Add)))
+                .collect(),
             live: None,
             is_public: false,
         };
@@ -121,7 +124,7 @@ impl Plan<'_> {
             (None, None) => {}
         }
         self.withhold_private(path, &mut group)?;
-        self.plan_writes(path, &mut group, live.as_ref(), space)?;
+        self.plan_writes(path, &mut group, live.as_ref().map(|live| &live.directory), space)?;
         Ok(group)
     }
 
@@ -137,28 +140,24 @@ impl Plan<'_> {
             Some(state) => return Ok(state),
             None => {}
         }
-        let Some((place, found)) = self.target.root.find(path)? else {
+        let Some(found) = self.target.root().look_up(path)? else {
             return Ok(Planned(Add));
         };
         ensure!(
-            is_listed || Listed::new(place.directory().clone()).has(split(path).1),
+            is_listed || Listed::new(self.target.root().subdirectory(split(path).0)?).has(split(path).1),
             COLLIDES
         );
-        if !found.is_dir() {
-            return Ok(self.differs(path));
+        if !found.status().is_directory() {
+            return Ok(self.replace_or_keep(path));
         }
-        let entry = Entry::open(&place)?;
-        let live = metadata::read(&entry)?;
+        let live = found.details()?;
         let wanted = Details {
             mtime: live.mtime,
             ..access::keeping_block(saved, &live)
         };
-        let is_same = self.target.abilities.is_at(&wanted, &entry)?;
-        if self.options.mode == Mode::Write
-            && !self.target.abilities.owners
-            && let Some(permissions) = open_up(&place, &found)?
-        {
-            self.opened_up.insert(path.clone(), permissions);
+        let is_same = self.target.has_details(&found, &wanted)?;
+        if self.options.mode == Mode::Write {
+            self.target.open_up(path, &found)?;
         }
         if (!is_same && access::is_unfinished(&live, saved)) || (path.is_empty() && self.claims_root) {
             return Ok(Planned(Update));
@@ -195,33 +194,33 @@ impl Plan<'_> {
     }
 
     /// Opens the directory of `group`, which is `path` in the backup, and notes its extra entries.
-    fn list(&mut self, path: &[u8], group: &Group) -> io::Result<Option<Listed>> {
+    fn list(&mut self, path: &[u8], group: &Group) -> io::Result<Option<Listed<T::Tree>>> {
         let Plan { source, target, .. } = *self;
-        if target.root.find(&group.path)?.is_none() {
+        if target.root().look_up(&group.path)?.is_none() {
             return Ok(None);
         }
-        let live = target.root.below(&group.path)?;
+        let live = target.root().subdirectory(&group.path)?;
         let is_selected = group.own.is_some();
         // A file can be restored into a directory that this user cannot list.
         let names = live
-            .names()
+            .list()
             .or_else(|error| if is_selected { Err(error) } else { Ok(Vec::new()) })?;
         for name in &names {
             let saved = child(path, name);
             let extra = child(&group.path, name);
-            if source.contains(&saved) || extra == target.to {
+            if source.contains(&saved) || extra == target.to() {
                 self.listed_directories
-                    .extend(source.listings.contains_key(&saved).then_some(extra));
+                    .extend(source.listings().contains_key(&saved).then_some(extra));
             } else if Draft::is_name(name) {
                 self.drafts.push(extra);
             } else if is_selected {
                 let is_socket = live
-                    .find(name)?
-                    .is_some_and(|(_, found)| found.file_type().is_socket());
+                    .look_up(name)?
+                    .is_some_and(|found| found.status().kind == FileKind::Socket);
                 let is_spared = is_socket || self.is_omitted(&saved) || target.is_excluded(&extra);
                 self.extras
                     .insert(extra, if is_spared { Extra::Spared } else { Extra::Unwanted });
-            } else if source.files.find(&saved).is_ok_and(|found| found.is_none()) {
+            } else if source.files().look_up(&saved).is_ok_and(|found| found.is_none()) {
                 self.extras.insert(extra, Extra::Spared);
             }
         }
@@ -230,7 +229,7 @@ impl Plan<'_> {
 
     /// Whether the backup cannot tell what was at its `path`.
     fn is_omitted(&self, path: &[u8]) -> bool {
-        let omissions = &self.source.generation.omissions;
+        let omissions = self.source.omissions();
         let excluded = omissions.excluded.iter().map(|excluded| &excluded.path);
         let mut omitted = excluded.chain(&omissions.paths);
         omitted.any(|omitted| rest_of(path, omitted).is_some()) || omissions.is_half_restored(path)
@@ -244,11 +243,4 @@ fn inherited_from(state: State) -> Option<State> {
         Done(Kept | Skipped | Failed) => Some(state),
         Planned(Update) | Done(Added | Replaced | Equal | Own) => None,
     }
-}
-
-fn is_unfinished(place: &Place, saved: &Details) -> io::Result<bool> {
-    Ok(access::is_unfinished(
-        &metadata::read(&Entry::open(place)?)?,
-        saved,
-    ))
 }

@@ -1,52 +1,44 @@
-//! Plans the selected entries that are not directories.
-
-use std::collections::HashSet;
-use std::fs::File;
-use std::io::ErrorKind;
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+//! Plans the selected entries that are not directories: [`Plan::examine`] finds out what is in an entry's
+//! place, and [`Plan::compare`] draws the consequences.
+//!
+//! Invariant: an inode of the target stands for at most one inode of the backup.
 
 use anyhow::{Context as _, ensure};
-use quorumfs_local::tree::{Directory, Entry, Place, split};
+use quorumfs_local::tree::split;
+use quorumfs_proto::FileKind;
 
 use super::Action::{Add, Replace};
-use super::Outcome::{Equal, Failed, Kept};
+use super::Outcome::{Equal, Kept};
 use super::State::{Done, Planned};
-use super::{COLLIDES, Extra, Group, HAS_ENTRIES, Item, Plan, State};
-use crate::local::{kind_of, open_own};
+use super::listed::Listed;
+use super::{COLLIDES, Extra, Group, HAS_ENTRIES, Plan, State};
 use crate::manifest::Record;
 use crate::restore::sharing::Space;
-use crate::{digest, metadata};
+use crate::restore::views::{Found as _, Live, Saved, Status, Tree as _};
 
-/// A directory of the target, which may take several names for the same, as exFAT does.
-pub(in crate::restore) struct Listed {
-    pub(in crate::restore) directory: Directory,
-    names: HashSet<Vec<u8>>,
+/// What the target has in the place of a saved entry.
+enum Occupant {
+    Nothing,
+    /// A directory that is excluded from snapshots.
+    ExcludedDirectory,
+    /// A directory with entries, which `--overwrite` would have to remove.
+    BlockingDirectory,
+    /// An entry of another kind or with other data, or one that cannot be read.
+    Different,
+    /// The right data, but other metadata or other hard links.
+    SameData(Status),
+    /// The entry as the backup has it.
+    Exact(Status),
+    /// Another name of the inode that already stands for the saved one.
+    SameInode,
 }
 
-impl Listed {
-    pub(in crate::restore) fn new(directory: Directory) -> Listed {
-        Listed::with_names(directory, Vec::new())
-    }
-
-    pub(super) fn with_names(directory: Directory, names: Vec<Vec<u8>>) -> Listed {
-        let names = HashSet::from_iter(names);
-        Listed { directory, names }
-    }
-
-    /// Whether the entry that was found under `name` has exactly that name, as far as this user can tell.
-    pub(in crate::restore) fn has(&mut self, name: &[u8]) -> bool {
-        if !self.names.contains(name) {
-            let Ok(names) = self.directory.names() else {
-                return true;
-            };
-            self.names = HashSet::from_iter(names);
-        }
-        self.names.contains(name)
-    }
-}
-
-impl Plan<'_> {
-    pub(super) fn compare_entries(&mut self, group: &mut Group, live: &mut Listed) -> anyhow::Result<()> {
+impl<S: Saved, T: Live> Plan<'_, S, T> {
+    pub(super) fn compare_entries(
+        &mut self,
+        group: &mut Group,
+        live: &mut Listed<T::Tree>,
+    ) -> anyhow::Result<()> {
         for item in &mut group.entries {
             let record = self.source.record(item.offset)?;
             let state = self.compare(live, &record);
@@ -55,80 +47,43 @@ impl Plan<'_> {
         Ok(())
     }
 
-    /// Notes those of the `items` that exist in `live`, unless they are known to be as in the backup.
-    pub(in crate::restore) fn note_unrestored<'i>(
+    /// Decides what becomes of `record`, whose place is in `live`.
+    pub(in crate::restore) fn compare(
         &mut self,
-        items: impl Iterator<Item = &'i Item>,
-        live: &Directory,
-    ) {
-        for item in items.filter(|item| matches!(item.state, Planned(Replace) | Done(Kept | Failed))) {
-            if let Ok(record) = self.source.record(item.offset)
-                && let path = self.target.path_of(&record.path)
-                && !matches!(live.find(split(&path).1), Ok(None))
-            {
-                self.unrestored_files.insert(path);
+        live: &mut Listed<T::Tree>,
+        record: &Record,
+    ) -> anyhow::Result<State> {
+        let path = self.target.path_of(&record.path);
+        Ok(match self.examine(live, record, &path)? {
+            Occupant::Nothing => Planned(Add),
+            Occupant::ExcludedDirectory => self.skip(&path),
+            Occupant::BlockingDirectory => {
+                ensure!(self.options.delete, HAS_ENTRIES);
+                self.extras.insert(path, Extra::Unwanted);
+                Planned(Replace)
             }
-        }
-    }
-
-    /// If `path` is named `X-*` or `X.*` after an unrestored file `X`, says why it must not be written.
-    /// SQLite would apply an old `-wal` or `-journal` to the newer database.
-    pub(in crate::restore) fn outdated_log(&self, path: &[u8]) -> Option<String> {
-        let mut ends = path.len() - split(path).1.len()..path.len();
-        let end =
-            ends.find(|end| b"-.".contains(&path[*end]) && self.unrestored_files.contains(&path[..*end]))?;
-        Some(format!(
-            "not restored, because it may be an outdated log of {}, which stays; if it is not, restore it alone with --only",
-            self.target.shown(&path[..end])
-        ))
-    }
-
-    /// Returns `state`, unless that would write an outdated log at `path`.
-    pub(super) fn unless_outdated(&self, path: &[u8], state: State) -> State {
-        let Some(reason) = self.outdated_log(path).filter(|_| state.is_pending()) else {
-            return state;
-        };
-        self.warn(path, &reason);
-        Done(Kept)
-    }
-
-    /// Withholds the outdated logs among the pending entries of `group`, which is `path` in the backup, and
-    /// adds the others to `space`.
-    pub(super) fn plan_writes(
-        &mut self,
-        path: &[u8],
-        group: &mut Group,
-        live: Option<&Listed>,
-        space: &mut Space,
-    ) -> anyhow::Result<()> {
-        let live = live.map(|live| &live.directory);
-        if let Some(live) = live {
-            self.note_unrestored(group.entries.iter().filter(|item| !item.state.is_pending()), live);
-        }
-        let saved = self.source.files.below(path).ok();
-        for item in group.entries.iter_mut().filter(|item| item.state.is_pending()) {
-            let record = self.source.record(item.offset)?;
-            let path = self.target.path_of(&record.path);
-            let name = split(&path).1;
-            item.state = self.unless_outdated(&path, item.state);
-            if !item.state.is_pending() {
-                continue;
+            Occupant::Different => self.replace_or_keep(&path),
+            Occupant::SameData(status) => {
+                self.origins.add_data(record, &path, status);
+                if self.options.overwrite {
+                    Planned(Replace)
+                } else {
+                    Done(Equal)
+                }
             }
-            let old = live.filter(|_| item.state == Planned(Replace));
-            let old = old.and_then(|live| live.find(name).ok()?).map(|(_, old)| old);
-            match (
-                space.add(&record, saved.as_ref(), old.as_ref(), self.source, self.target),
-                &old,
-            ) {
-                (Ok(()), Some(old)) => self.origins.add_replaced(&record, old),
-                (Ok(()), None) => {}
-                (Err(error), _) => item.state = self.fail(&path, &error),
+            Occupant::Exact(status) => {
+                if status.links != 1 {
+                    self.claimed.insert(status.inode);
+                }
+                self.origins.add(record, &path, status);
+                Done(Equal)
             }
-        }
-        Ok(())
+            Occupant::SameInode => Done(Equal),
+        })
     }
 
-    pub(super) fn differs(&self, path: &[u8]) -> State {
+    /// Decides what becomes of a different entry at `path`.
+    pub(super) fn replace_or_keep(&self, path: &[u8]) -> State {
         if self.options.overwrite {
             return Planned(Replace);
         }
@@ -139,86 +94,90 @@ impl Plan<'_> {
         Done(Kept)
     }
 
-    /// Compares `record`, which is not a directory, with the entry of its name in `live`.
-    pub(in crate::restore) fn compare(
-        &mut self,
-        live: &mut Listed,
-        record: &Record,
-    ) -> anyhow::Result<State> {
-        let path = self.target.path_of(&record.path);
-        let name = split(&path).1;
-        let Some((place, found)) = live.directory.find(name)? else {
-            return Ok(Planned(Add));
+    /// Returns what `live` has at `path`, the place of `record`.
+    fn examine(&self, live: &mut Listed<T::Tree>, record: &Record, path: &[u8]) -> anyhow::Result<Occupant> {
+        let name = split(path).1;
+        let Some(found) = live.directory.look_up(name)? else {
+            return Ok(Occupant::Nothing);
         };
         ensure!(live.has(name), COLLIDES);
-        if found.is_dir() && self.target.is_excluded(&path) {
-            return Ok(self.skip(&path));
+        let status = found.status();
+        if status.is_directory() {
+            if self.target.is_excluded(path) {
+                return Ok(Occupant::ExcludedDirectory);
+            }
+            if self.options.overwrite && !live.directory.subdirectory(name)?.is_empty()? {
+                return Ok(Occupant::BlockingDirectory);
+            }
         }
-        if found.is_dir() && self.options.overwrite && place.read_dir()?.next().is_some() {
-            ensure!(self.options.delete, HAS_ENTRIES);
-            self.extras.insert(path.clone(), Extra::Unwanted);
+        let other_name = self.origins.link_for(record);
+        if other_name.is_some_and(|origin| origin.is(status)) {
+            return Ok(Occupant::SameInode);
         }
-        let link = self.origins.link_for(record).map(|origin| origin.is(&found));
-        if link == Some(true) {
-            return Ok(Done(Equal));
+        if !self.has_content(&found, record)? {
+            return Ok(Occupant::Different);
         }
-        let entry = Entry::open(&place)?;
-        if !self.has_content(record, &place, &entry)? {
-            return Ok(self.differs(&path));
+        let is_unclaimed = status.links == 1 || !self.claimed.contains(&status.inode);
+        if self.target.has_details(&found, &record.details)? && other_name.is_none() && is_unclaimed {
+            return Ok(Occupant::Exact(status));
         }
-        let is_exact = self.target.abilities.is_at(&record.details, &entry)?
-            && link.is_none()
-            && (found.nlink() == 1 || self.claimed.insert(found.ino()));
-        if is_exact {
-            self.origins.add(record, &path, &found);
-        } else {
-            self.origins.add_data(record, &path, &found);
-        }
-        Ok(if is_exact || !self.options.overwrite {
-            Done(Equal)
-        } else {
-            Planned(Replace)
-        })
+        Ok(Occupant::SameData(status))
     }
 
-    fn has_content(&self, record: &Record, place: &Place, entry: &Entry) -> anyhow::Result<bool> {
-        let found = entry.file().metadata()?;
-        if kind_of(&found) != record.version.kind {
+    /// Whether `found` has the kind of `record`, and its data, link target or device.
+    fn has_content(&self, found: &T::Found, record: &Record) -> anyhow::Result<bool> {
+        let status = found.inode_status()?;
+        if status.kind != record.version.kind {
             return Ok(false);
         }
-        if !found.is_file() {
-            let live = metadata::read(entry)?;
-            let is_device = found.file_type().is_char_device() || found.file_type().is_block_device();
-            return Ok(
-                live.target == record.details.target && (!is_device || live.device == record.details.device)
-            );
+        if status.kind != FileKind::File {
+            let live = found.details()?;
+            let saved = &record.details;
+            let is_device = matches!(status.kind, FileKind::CharacterDevice | FileKind::BlockDevice);
+            return Ok(live.target == saved.target && (!is_device || live.device == saved.device));
         }
-        if found.len() != record.version.size {
+        if status.bytes != record.version.size {
             return Ok(false);
         }
         let saved = match record.digest {
             Some(digest) => digest,
-            None => {
-                let file = self
-                    .source
-                    .files
-                    .place(&record.path)
-                    .and_then(|place| open_own(&place));
-                file.and_then(|file| digest::of_file(&file))
-                    .context("cannot read it in the backup")?
+            None => self
+                .source
+                .read_digest(&record.path)
+                .context("cannot read it in the backup")?,
+        };
+        Ok(found.digest(&*self.progress) == Some(saved))
+    }
+
+    /// Withholds the outdated logs among the pending entries of `group`, which is `path` in the backup, and
+    /// adds the others to `space`.
+    pub(super) fn plan_writes(
+        &mut self,
+        path: &[u8],
+        group: &mut Group,
+        live: Option<&T::Tree>,
+        space: &mut Space,
+    ) -> anyhow::Result<()> {
+        if let Some(live) = live {
+            self.note_unrestored(group.entries.iter().filter(|item| !item.state.is_pending()), live);
+        }
+        let saved = self.source.files().subdirectory(path).ok();
+        for item in group.entries.iter_mut().filter(|item| item.state.is_pending()) {
+            let record = self.source.record(item.offset)?;
+            let path = self.target.path_of(&record.path);
+            item.state = self.unless_outdated(&path, item.state);
+            let replaced = match item.state {
+                Planned(Replace) => live.and_then(|live| live.look_up(split(&path).1).ok()?),
+                Planned(_) => None,
+                Done(_) => continue,
+            };
+            let replaced = replaced.map(|found| found.status());
+            if let Err(error) = space.add(&record, saved.as_ref(), replaced, self.source, self.target) {
+                item.state = self.fail(&path, &error);
+            } else if let Some(replaced) = replaced {
+                self.origins.add_replaced(&record, replaced);
             }
-        };
-        let file = match File::open(entry.path()) {
-            Err(error) if error.kind() == ErrorKind::PermissionDenied => open_own(place),
-            opened => opened,
-        };
-        let live = file.and_then(|file| {
-            digest::while_reading(&file, |_, block| {
-                self.progress.add(block.len() as u64);
-                Ok(())
-            })
-        });
-        self.progress.add(0);
-        Ok(live.is_ok_and(|live| live == saved))
+        }
+        Ok(())
     }
 }

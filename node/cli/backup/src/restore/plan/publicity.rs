@@ -7,12 +7,11 @@ use quorumfs_local::tree::split;
 use super::Outcome::Kept;
 use super::State::{Done, Planned};
 use super::{Group, Plan};
-use crate::metadata;
 use crate::omissions::{decoded, rest_of};
 use crate::restore::access::{is_blocked, keeping_block};
-use crate::restore::target::ancestors_of;
+use crate::restore::views::{Live, Saved, Tree as _, ancestors_of};
 
-impl Plan<'_> {
+impl<S: Saved, T: Live> Plan<'_, S, T> {
     /// Leaves `group`, which is `path` in the backup, as it is if the restore would publish its files.
     pub(super) fn withhold_private(&mut self, path: &[u8], group: &mut Group) -> anyhow::Result<()> {
         let buckets = self.target.public_buckets();
@@ -54,9 +53,9 @@ impl Plan<'_> {
     fn will_be_public(&self, bucket: &[u8], path: &[u8], restored: Option<Details>) -> bool {
         let live = self
             .target
-            .root
-            .below(path)
-            .and_then(|found| metadata::read(found.entry()));
+            .root()
+            .subdirectory(path)
+            .and_then(|found| found.details());
         let details = match (restored, live) {
             (Some(restored), Ok(live)) => keeping_block(&restored, &live),
             (Some(details), Err(_)) | (None, Ok(details)) => details,
@@ -84,7 +83,7 @@ impl Plan<'_> {
 
     /// Whether anybody could read the files in the backup's directory `path`, as far as the backup tells.
     fn was_public(&self, path: &[u8]) -> bool {
-        let Some(settings) = &self.source.settings else {
+        let Some(settings) = self.source.settings() else {
             return false;
         };
         for step in ancestors_of(path).into_iter().chain([path]).rev() {

@@ -22,6 +22,7 @@ use crate::restore::plan::State::{Done, Planned};
 use crate::restore::plan::{HAS_ENTRIES, Item, State};
 use crate::restore::sharing::Origin;
 use crate::restore::source::MISSING;
+use crate::restore::views::{Live as _, Status};
 use crate::{digest, metadata};
 
 /// Another restore may remove a smaller draft, which then costs less to write again than to lock.
@@ -76,7 +77,7 @@ impl Writer<'_, '_> {
             )
         );
         if let Some(found) = found {
-            self.plan.origins.add(record, &path, &found);
+            self.plan.origins.add(record, &path, Status::of(&found));
         }
         ensure!(is_stored, Final(UNSTORED.into()));
         Ok(if old.is_some() {
@@ -138,18 +139,20 @@ impl Writer<'_, '_> {
     /// Opens `origin`, unless it has changed.
     fn open(&self, origin: &Origin) -> Option<Entry> {
         let entry = Entry::open(&self.target.root.place(&origin.path).ok()?).ok()?;
-        origin.is(&entry.file().metadata().ok()?).then_some(entry)
+        origin
+            .is(Status::of(&entry.file().metadata().ok()?))
+            .then_some(entry)
     }
 
     /// Writes the data of `record` to the empty `file`, and returns whether it is intact.
     fn fill(&self, file: &File, record: &Record) -> anyhow::Result<bool> {
-        if self.target.storage.shares_data()
+        if self.target.shares_data()
             && let Some(origin) = self.plan.origins.data_for(record)
             && let Some(entry) = self.open(origin)
         {
             let shared =
                 File::open(entry.path()).and_then(|from| copy_data(&from, file, record.version.size));
-            if shared.is_ok() && origin.is(&entry.file().metadata()?) {
+            if shared.is_ok() && origin.is(Status::of(&entry.file().metadata()?)) {
                 self.plan.progress.add(record.version.size);
                 return Ok(true);
             }
@@ -196,9 +199,10 @@ impl Writer<'_, '_> {
         let entry = Entry::open(place)?;
         let old = entry.file().metadata()?;
         let origins = &self.plan.origins;
-        let is_own_file =
-            old.is_file() && origins.replaces_all_names(record, &old) && origins.link_for(record).is_none();
-        if !self.target.storage.shares_data() || !is_own_file || record.version.kind != FileKind::File {
+        let is_own_file = old.is_file()
+            && origins.replaces_all_names(record, Status::of(&old))
+            && origins.link_for(record).is_none();
+        if !self.target.shares_data() || !is_own_file || record.version.kind != FileKind::File {
             return Ok(false);
         }
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
@@ -218,7 +222,7 @@ impl Writer<'_, '_> {
         copy_ranges(&new, &file, std::slice::from_ref(&(0..record.version.size)))?;
         metadata::set(&record.details, &entry)?;
         file.sync_all()?;
-        self.plan.origins.add(record, path, &file.metadata()?);
+        self.plan.origins.add(record, path, Status::of(&file.metadata()?));
         Ok(true)
     }
 }
