@@ -44,9 +44,20 @@ pub(super) enum Source {
     EarlierBackup,
 }
 
+/// What a staged file needs before it is linked into the backup.
+enum Preparation {
+    /// It stays shared with an earlier backup, and has its metadata.
+    Nothing,
+    /// No name outside this backup shows the change.
+    SetMetadata,
+    /// It needs an inode of its own, which then gets the metadata.
+    Copy,
+}
+
 pub(super) struct Inodes<'a> {
     earlier: &'a Backup,
     staging: &'a Staging,
+    /// Whether the earlier backup is being updated, instead of a new generation built beside it.
     is_in_place: bool,
     /// The local inodes in use. Two files of the snapshot must not share one, even if both have its data.
     claimed: HashSet<u64>,
@@ -83,14 +94,15 @@ impl<'a> Inodes<'a> {
         local_inode: Option<u64>,
         slot: &Slot,
     ) -> io::Result<Placed> {
-        let is_own = local_inode.is_none_or(|number| self.claimed.insert(number));
-        if !(is_own && self.is_in_place && slot.was_taken()) {
-            let source = self.earlier.place(&record.path)?;
-            if !is_own || fs::hard_link(&source, &slot.place).is_err() {
-                return self.copy_to(&source, record, slot);
-            }
+        let may_link = local_inode.is_none_or(|number| self.claimed.insert(number));
+        if may_link && self.is_in_place && slot.was_taken() {
+            return Ok(Placed::Present(record));
         }
-        Ok(Placed::Present(record))
+        let source = self.earlier.place(&record.path)?;
+        if may_link && fs::hard_link(&source, &slot.place).is_ok() {
+            return Ok(Placed::Present(record));
+        }
+        self.copy_to(&source, record, slot)
     }
 
     /// Places an entry from the staging directory.
@@ -105,9 +117,9 @@ impl<'a> Inodes<'a> {
             return Ok(Placed::Missing);
         };
         record.path = path.to_vec();
-        let is_first = !version.is_linked || self.linked.insert(version.inode);
+        let is_first_name = !version.is_linked || self.linked.insert(version.inode);
         let source = if version.kind == FileKind::File {
-            if is_first {
+            if is_first_name {
                 self.prepare_file(&record, version.inode, &slot.place, from)?;
             }
             // The `files` of a new generation do not outlive an interruption.
@@ -117,7 +129,7 @@ impl<'a> Inodes<'a> {
             self.staging.place(version.inode)
         } else {
             let source = self.staging.dir.join(format!("special-{}", version.inode));
-            if is_first {
+            if is_first_name {
                 self.create_special(&record, &source)?;
             }
             source
@@ -130,7 +142,7 @@ impl<'a> Inodes<'a> {
             Err(_) => return self.copy_to(&source, record, slot),
         }
         record.is_stored = metadata::is_stored(&record.details, &Entry::open(&slot.place)?)?;
-        Ok(if is_first && from == Source::Cluster {
+        Ok(if is_first_name && from == Source::Cluster {
             Placed::Changed(record)
         } else {
             Placed::Present(record)
@@ -179,32 +191,61 @@ impl<'a> Inodes<'a> {
         Ok(Placed::Present(record))
     }
 
-    /// Gives the staged file `inode` its metadata, after copying it if it is shared.
+    /// Gives the staged file `inode`, which is going to `place`, the metadata of `record`.
     fn prepare_file(&mut self, record: &Record, inode: u64, place: &Path, from: Source) -> io::Result<()> {
-        let source = self.staging.place(inode);
-        let details = self.local_details(record);
-        let found = source.symlink_metadata()?;
-        if self.staging.is_shared(inode, &found) {
-            let is_own = self.claimed.insert(found.ino());
-            // A copy could not store more of the metadata.
-            let is_final = (from == Source::EarlierBackup && !record.is_stored)
-                || self.staging.abilities.is_at(&details, &Entry::open(&source)?)?;
-            if is_own && is_final && found.nlink() <= SHARED_LINKS_MAX {
-                return Ok(());
-            }
-            let is_only_here =
-                self.is_in_place && found.nlink() == 2 && local_inode(place)? == Some(found.ino());
-            if !(is_own && is_only_here) {
-                // The copy is not durable yet, so a later run must not trust it.
-                self.staging.forget(inode)?;
-                self.staging.copy(inode, &source)?;
-                if self.is_in_place {
-                    fs::File::open(&source)?.sync_data()?;
-                }
-                self.staging.set_ready(inode, record.clone())?;
-            }
+        let staged = self.staging.place(inode);
+        let found = staged.symlink_metadata()?;
+        let preparation = if !self.staging.is_shared(inode, &found) {
+            Preparation::SetMetadata
+        } else if self.claimed.insert(found.ino()) {
+            self.preparation_of_shared(record, &staged, &found, place, from)?
+        } else {
+            // Another file of the snapshot has this inode.
+            Preparation::Copy
+        };
+        match preparation {
+            Preparation::Nothing => return Ok(()),
+            Preparation::SetMetadata => {}
+            Preparation::Copy => self.unshare(record, inode, &staged)?,
         }
-        metadata::set(&details, &Entry::open(&source)?)
+        metadata::set(&self.local_details(record), &Entry::open(&staged)?)
+    }
+
+    /// Decides on the file `staged`, which has the status `found` and other names.
+    fn preparation_of_shared(
+        &self,
+        record: &Record,
+        staged: &Path,
+        found: &fs::Metadata,
+        place: &Path,
+        from: Source,
+    ) -> io::Result<Preparation> {
+        // If the earlier backup could not store all of the metadata, a copy could not either.
+        let has_metadata = (from == Source::EarlierBackup && !record.is_stored)
+            || self
+                .staging
+                .abilities
+                .is_at(&self.local_details(record), &Entry::open(staged)?)?;
+        if has_metadata && found.nlink() <= SHARED_LINKS_MAX {
+            return Ok(Preparation::Nothing);
+        }
+        // Its only other name is the entry that is being updated.
+        if self.is_in_place && found.nlink() == 2 && local_inode(place)? == Some(found.ino()) {
+            return Ok(Preparation::SetMetadata);
+        }
+        Ok(Preparation::Copy)
+    }
+
+    /// Replaces the file `staged` with a copy that has no other name.
+    fn unshare(&self, record: &Record, inode: u64, staged: &Path) -> io::Result<()> {
+        // The copy is not durable yet, so a later run must not trust it.
+        self.staging.forget(inode)?;
+        self.staging.copy(inode, staged)?;
+        if self.is_in_place {
+            fs::File::open(staged)?.sync_data()?;
+        }
+        self.staging.set_ready(inode, record.clone())?;
+        Ok(())
     }
 
     /// Makes `slot` a name of the file at `source`.
