@@ -135,7 +135,8 @@ fn backup_follows_snapshots_and_rejects_wrong_streams() {
     tree::assert_equal(&mount.path(".snapshots/one"), &sandbox.path("backup/files"));
     run("cd ..; quorumfs snapshot send two --since one >changes; head -c 6000 changes >part
         fails 'send without --since' quorumfs snapshot receive empty <changes; fails 'not a stream' quorumfs snapshot receive backup </dev/null
-        fails 'is incomplete' quorumfs snapshot receive backup <part; fails 'partly received' quorumfs snapshot send one --since two --to backup
+        fails 'is incomplete' quorumfs snapshot receive backup <part
+        quorumfs snapshot send one --since two >back; fails 'partly received' quorumfs snapshot receive backup <back
         quorumfs snapshot receive backup <changes; fails \"contains snapshot 'two'\" quorumfs snapshot receive backup <changes
         getfacl -n backup/files/tree/oddities/new | grep -q :10:");
     tree::assert_equal(&mount.path(".snapshots/two"), &sandbox.path("backup/files"));
@@ -146,6 +147,9 @@ fn backup_follows_snapshots_and_rejects_wrong_streams() {
     );
     run("quorumfs snapshot send one --to ../backup");
     tree::assert_equal(&mount.path(".snapshots/one"), &sandbox.path("backup/files"));
+
+    // Only a pull writes a manifest, without which `verify` fails.
+    run("quorumfs snapshot send one --since one --to ../backup; quorumfs backup verify ../backup");
 
     // Run the next backup after an interrupted one. One name of a file has moved with its directory.
     run("fails 'is incomplete' quorumfs snapshot receive ../backup <../part; mv tree/oddities/length-4 .; mkdir .snapshots/three

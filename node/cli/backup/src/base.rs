@@ -21,7 +21,7 @@ use super::metadata::MTIME_ERROR_S;
 /// A base file is missing from the backup or cannot be used. Resending with complete files fixes this.
 #[derive(Debug, derive_more::Display)]
 #[display("the earlier version in {_0} cannot be used; send the same snapshot without --reuse")]
-pub struct Unusable(pub(super) String);
+pub(super) struct Unusable(pub(super) String);
 
 /// A tar member's reference to an earlier version of its file.
 pub(super) struct Base {

@@ -181,16 +181,6 @@ pub(super) fn lock_plain(dir: &Path) -> anyhow::Result<File> {
     Ok(locked)
 }
 
-/// Returns the name of the last snapshot that was completely received into `dir`.
-pub fn last_received(dir: &Path) -> anyhow::Result<Option<String>> {
-    Ok(Description::read(&dir.join(COMPLETE))?.map(|has| has.snapshot.name))
-}
-
-/// Returns the name of the snapshot whose transfer into `dir` was interrupted, if any.
-pub fn interrupted(dir: &Path) -> anyhow::Result<Option<String>> {
-    Ok(Description::read(&dir.join(IN_FLIGHT))?.map(|has| has.snapshot.name))
-}
-
 /// Whether `dir` contains one backup, as `snapshot send --to` and `receive` write it.
 pub fn is_plain_backup(dir: &Path) -> bool {
     [COMPLETE, IN_FLIGHT].iter().any(|name| dir.join(name).exists())

@@ -41,10 +41,9 @@ mod tests;
 mod unpack;
 mod verify;
 
-pub use base::Unusable;
 pub use changes::Changes;
 pub use connection::Meter;
-pub use description::{interrupted, is_plain_backup, last_received};
+pub use description::is_plain_backup;
 pub use generations::{Destination, Generation, find, generations, newest};
 pub use omissions::{Excluded, Omissions};
 pub use pull::{OtherFilesystem, Outcome, Pull, overview, pull_into, url_of};

@@ -174,8 +174,8 @@ pub struct PurgeArgs {
 pub struct SendArgs {
     /// Snapshot name.
     pub name: String,
-    /// Send only the changes since this snapshot, which the receiver must have. --to finds the changes
-    /// without this.
+    /// Send only the changes since this snapshot, which the receiver must have. --to ignores this, and
+    /// finds the changes itself.
     #[arg(long, value_name = "BASE")]
     pub since: Option<String>,
     /// Update the backup in this local directory, as `receive` does, instead of writing to standard output.
@@ -194,7 +194,7 @@ pub struct SendArgs {
     pub limit_rate: Option<u64>,
     /// Replace the backup even if it was made of another cluster. Files that this cluster lacks are deleted
     /// from it.
-    #[arg(long, requires = "to", conflicts_with = "since")]
+    #[arg(long, requires = "to")]
     pub accept_other_filesystem: bool,
 }
 
@@ -338,7 +338,7 @@ fn removal(is_first: bool) -> quorumfs_backup::Removal {
 }
 
 fn send(node: &Node, options: &SendArgs) -> anyhow::Result<ExitCode> {
-    if let (Some(dir), None) = (&options.to, &options.since) {
+    if let Some(dir) = &options.to {
         let pull = quorumfs_backup::Pull {
             snapshot: options.name.clone(),
             bytes_per_s: options.limit_rate,
@@ -347,73 +347,44 @@ fn send(node: &Node, options: &SendArgs) -> anyhow::Result<ExitCode> {
         let outcome = quorumfs_backup::pull_into(node, &pull, dir, removal(options.remove_first))?;
         return Ok(attention_if(outcome.skipped > 0));
     }
-    stream(node, &options.name, options).map(|()| ExitCode::SUCCESS)
+    stream(node, options).map(|()| ExitCode::SUCCESS)
 }
 
-fn stream(node: &Node, name: &str, options: &SendArgs) -> anyhow::Result<()> {
-    let to = options.to.as_deref();
-    let removal = removal(options.remove_first);
-    let mut since = options.since.clone();
-    let mut reuses = options.reuse;
-    match to {
-        Some(dir) => {
-            if let Some(earlier) =
-                quorumfs_backup::interrupted(dir)?.filter(|earlier| earlier != name && since.is_none())
-            {
-                stream(node, &earlier, options).with_context(|| format!("cannot complete the backup of '{earlier}'; if that snapshot was deleted, start over in a new directory"))?;
-            }
-            since = since.or(quorumfs_backup::last_received(dir)?);
-            reuses =
-                removal == quorumfs_backup::Removal::Last && quorumfs_backup::interrupted(dir)?.is_none();
-        }
-        None => ensure!(
-            !io::stdout().is_terminal(),
-            "refusing to write a tar stream to a terminal; use --to DIR, or pipe it into `quorumfs snapshot receive`"
-        ),
-    }
-    if let Some(since) = &since
+/// Writes the tar stream to standard output.
+fn stream(node: &Node, options: &SendArgs) -> anyhow::Result<()> {
+    ensure!(
+        !io::stdout().is_terminal(),
+        "refusing to write a tar stream to a terminal; use --to DIR, or pipe it into `quorumfs snapshot receive`"
+    );
+    let since = options.since.as_deref();
+    if let Some(since) = since
         && node
             .json(&url_of(since))
             .is_err_and(|error| has_error_code(&error, "no_snapshot"))
     {
         bail!(
-            "the base snapshot '{since}' does not exist; use --to without --since, or send a full backup to a new directory"
+            "the base snapshot '{since}' does not exist; use --to, or send a full backup to a new directory"
         );
     }
     let query = since
         .map(|since| format!("?since={}", encoded(since)))
         .unwrap_or_default();
-    let url = format!("{}/stream{query}", url_of(name));
-    let transfer = |reuses: bool| {
-        let response = node.send_with(&Method::GET, &url, |request| {
-            if reuses {
-                request.header("accept", "application/x-tar; format=2")
-            } else {
-                request
-            }
-        })?;
-        let mut stream = progress::of_bytes(None)
-            .wrap_read(quorumfs_backup::Meter::new(options.limit_rate).wrap(response));
-        match to {
-            Some(dir) => quorumfs_backup::receive(stream, dir, removal),
-            // Convert the error to text: `main` treats a broken pipe as success, but here it means that the
-            // backup failed.
-            None => io::copy(&mut stream, &mut io::stdout().lock())
-                .map(drop)
-                .map_err(|error| anyhow::Error::msg(error.to_string()))
-                .context("the stream is incomplete"),
+    let url = format!("{}/stream{query}", url_of(&options.name));
+    let response = node.send_with(&Method::GET, &url, |request| {
+        if options.reuse {
+            request.header("accept", "application/x-tar; format=2")
+        } else {
+            request
         }
-    };
-    match transfer(reuses) {
-        Err(error) if reuses && error.is::<quorumfs_backup::Unusable>() => {
-            say_aside!(
-                "the backup cannot use its earlier version of a file ({}); resending the changed files in full",
-                error.root_cause()
-            );
-            transfer(false)
-        }
-        sent => sent,
-    }
+    })?;
+    let mut stream =
+        progress::of_bytes(None).wrap_read(quorumfs_backup::Meter::new(options.limit_rate).wrap(response));
+    // Convert the error to text: `main` treats a broken pipe as success, but here it means that the backup
+    // failed.
+    io::copy(&mut stream, &mut io::stdout().lock())
+        .map(drop)
+        .map_err(|error| anyhow::Error::msg(error.to_string()))
+        .context("the stream is incomplete")
 }
 
 fn date(text: &str) -> Result<Timestamp, &'static str> {
