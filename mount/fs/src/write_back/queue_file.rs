@@ -175,11 +175,11 @@ fn replace_payloads(
     mut replace: impl FnMut(&Bytes) -> (Bytes, Vec<Range<usize>>),
 ) -> BTreeMap<InodeNumber, Vec<Damage>> {
     let mut all = BTreeMap::new();
-    for (inode, SavedData { held, packs }) in &mut contents.data {
+    for (inode, SavedData { append, packs }) in &mut contents.data {
         let mut damage = Vec::new();
-        if let Some(held) = held {
-            let (payload, damaged) = replace(held);
-            *held = payload;
+        if let Some(append) = append {
+            let (payload, damaged) = replace(append);
+            *append = payload;
             damage.extend(damaged.into_iter().map(|block| Damage {
                 pack: None,
                 range: block.start as u64..block.end as u64,
@@ -232,12 +232,12 @@ mod tests {
             panic!("the first format opens");
         };
         let long = SavedData {
-            held: Some(pattern(300, 1).into()),
+            append: Some(pattern(300, 1).into()),
             packs: packs_of(70, pattern(2 * BLOCK_BYTES + 9, 2).into()),
         };
         let writes = [0, 5000, 20_000].map(|offset| (offset, Bytes::from(pattern(1500, offset))));
         let scattered = SavedData {
-            held: None,
+            append: None,
             packs: packs_of_all(writes.into_iter(), false),
         };
         contents.data.insert(InodeNumber(1 << 30), long);
@@ -269,8 +269,8 @@ mod tests {
 
     /// Returns the pack, the offset and the bytes of each range.
     fn parts(data: &SavedData) -> impl Iterator<Item = (Option<u64>, u64, Vec<u8>)> {
-        let held = data.held.iter().map(|held| (None, 0, held.to_vec()));
-        held.chain(data.packs.iter().flat_map(|pack| {
+        let append = data.append.iter().map(|append| (None, 0, append.to_vec()));
+        append.chain(data.packs.iter().flat_map(|pack| {
             pack.parts()
                 .map(|part| (Some(pack.sequence), part.offset, part.bytes.to_vec()))
         }))

@@ -136,7 +136,7 @@ impl<C: Cluster> WriteBack<C> {
         if let Some(extent) = extent {
             let saved = files
                 .into_iter()
-                .filter_map(|(inode, file)| Some((inode, (file, contents.data.get(&inode)?.extent()))));
+                .filter_map(|(inode, file)| Some((inode, (file, contents.data.get(&inode)?.bounds()))));
             extent.last = last;
             extent.files = saved.collect();
             extent.unrestored = None;

@@ -24,7 +24,7 @@ use super::saved::{Contents, FileState, Progress, Saving, Writer};
 use super::saved_directory::Directory;
 use crate::mount::claims::claims_of;
 use crate::state::flights::Table;
-use crate::state::pending::saved::{Remainder, SavedExtent};
+use crate::state::pending::saved::{Remainder, SavedBounds};
 use crate::state::queue::{Entry, WriteBackQueue};
 use crate::{Cluster, OpenInode};
 
@@ -44,7 +44,7 @@ pub(super) struct Extent<C: Cluster> {
     pub(super) id: u64,
     /// The number of the last entry.
     pub(super) last: u64,
-    pub(super) files: BTreeMap<InodeNumber, (OpenInode<C>, SavedExtent)>,
+    pub(super) files: BTreeMap<InodeNumber, (OpenInode<C>, SavedBounds)>,
     /// The progress as it was read, until a replay has restored the changes.
     pub(super) unrestored: Option<Progress>,
 }
@@ -215,9 +215,10 @@ impl<C: Cluster> WriteBack<C> {
                 self.mount.dirty.put_all(&file, state);
                 state.pending().to_saved()
             };
-            let (inode, extent) = (file.inode, saved.extent());
+            let inode = file.inode;
+            let bounds = saved.bounds();
             data.insert(inode, saved);
-            files.insert(inode, (file, extent));
+            files.insert(inode, (file, bounds));
         }
         let entries = queue.entries().iter().map(|(_, entry)| match entry {
             Entry::Change(change) => Entry::Change(Arc::clone(change)),
@@ -312,7 +313,7 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    fn state_of(&self, file: &OpenInode<C>, saved: Option<&SavedExtent>) -> Option<(InodeNumber, FileState)> {
+    fn state_of(&self, file: &OpenInode<C>, saved: Option<&SavedBounds>) -> Option<(InodeNumber, FileState)> {
         let mount = &self.mount;
         let has_lost_lock = mount
             .lock_table
