@@ -1,7 +1,7 @@
 //! The filesystem as one HTTP request may use it: with its rights, and with a timeout.
 //!
 //! Invariant: only this module holds the filesystem, so a handler cannot skip a check. [`reads`] and
-//! [`changes`] have the calls, and [`check`] and [`decision`] their rules.
+//! [`changes`] have the calls, and [`check`], [`past`] and [`decision`] their rules.
 //!
 //! A mount blocks while there is no leader (guarantee P6), but an HTTP client needs a response. When a
 //! request stops waiting, its call finishes in the background so that nothing is left half done. Waits
@@ -11,9 +11,11 @@
 mod changes;
 mod check;
 mod decision;
+mod past;
 mod reach;
 mod reads;
 mod trees;
+mod xattr_cache;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -41,7 +43,8 @@ use super::{ClientHandle, Service};
 use crate::connections::ClientProgress;
 
 pub(crate) use self::changes::{CLOSED_MODE, Unlinked, marking};
-pub(crate) use self::check::{GuardCache, MARK_PREFIX};
+pub(crate) use self::check::MARK_PREFIX;
+pub(crate) use self::xattr_cache::XattrCache;
 
 pub(crate) const FILE_MODE: u16 = 0o666;
 pub(crate) const DIRECTORY_MODE: u16 = 0o777;

@@ -50,7 +50,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 
 use super::connections::ClientTimeouts;
-use access::GuardCache;
+use access::XattrCache;
 use budget::MemoryBudget;
 use copying::RunningCopies;
 use error::ApiError;
@@ -158,7 +158,7 @@ impl Gateway {
             upload_turns: UploadTurns::new(DIRTY_BYTES_MAX as usize),
             upload_order: UploadOrder::default(),
             copies: RunningCopies::default(),
-            guards: GuardCache::default(),
+            access_xattrs: XattrCache::default(),
             sorted_keys: Arc::default(),
         }))
     }
@@ -173,7 +173,7 @@ pub(crate) struct Service {
     upload_turns: Arc<UploadTurns>,
     upload_order: UploadOrder,
     pub(crate) copies: RunningCopies,
-    guards: GuardCache,
+    access_xattrs: XattrCache,
     sorted_keys: Arc<KeyCache>,
 }
 

@@ -72,6 +72,29 @@ pub(crate) enum Step {
 /// directory only once.
 pub(crate) type Wanted<'a> = &'a (dyn Fn(&[u8], FileKind) -> bool + Sync);
 
+/// Where a walk starts.
+pub(crate) struct Start {
+    pub(crate) directory: Attributes,
+    /// The path of the directory, with a trailing `/`; empty for the root.
+    pub(crate) path: Vec<u8>,
+    /// Of the directory's own entries, only names with this prefix are included.
+    pub(crate) partial: Vec<u8>,
+    /// Only paths that sort after this one are listed. An empty one excludes nothing.
+    pub(crate) after: Vec<u8>,
+}
+
+impl Start {
+    /// Includes everything in `directory`.
+    pub(crate) fn whole(directory: Attributes, path: Vec<u8>) -> Start {
+        Start {
+            directory,
+            path,
+            partial: Vec::new(),
+            after: Vec::new(),
+        }
+    }
+}
+
 /// A walk in progress.
 pub(crate) struct Walk<'a, D> {
     directories: &'a D,
@@ -136,19 +159,20 @@ impl Bound {
 }
 
 impl<'a, D: Directories> Walk<'a, D> {
-    /// Starts a walk of the `directory` at `path` (with a trailing `/`, or empty). Of that directory's
-    /// own entries, only names that begin with `partial` are included. Only paths that sort after `after` are
-    /// listed; an empty `after` excludes nothing. Once `deadline` has passed, the walk pauses before it
-    /// enters the next subdirectory.
+    /// Once `deadline` has passed, the walk pauses before it enters the next subdirectory.
     pub(crate) fn new(
         directories: &'a D,
         wanted: Wanted<'a>,
-        (directory, path): (Attributes, Vec<u8>),
-        partial: Vec<u8>,
-        after: Vec<u8>,
+        start: Start,
         depth: Depth,
         deadline: Instant,
     ) -> Walk<'a, D> {
+        let Start {
+            directory,
+            path,
+            partial,
+            after,
+        } = start;
         // If `after` sorts after all paths of the directory, nothing is left.
         let nothing_left = after > path && !after.starts_with(&path);
         let mut walk = Walk {
@@ -548,13 +572,15 @@ mod tests {
         let mut after = Vec::new();
         for _page in 0..10_000 {
             let deadline = if pause { Instant::now() } else { soon() };
-            let root = (attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
+            let root = Start::whole(attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
             let mut walk = Walk::new(
                 tree,
                 &|_, _| true,
-                root,
-                partial.to_vec(),
-                after.clone(),
+                Start {
+                    partial: partial.to_vec(),
+                    after: after.clone(),
+                    ..root
+                },
                 depth,
                 deadline,
             );
@@ -590,16 +616,8 @@ mod tests {
         for (shared, is_sorted) in [(0, false), (100, false), (2000, false), (0, true)] {
             tree.1 = is_sorted;
             let budget = MemoryBudget::default();
-            let root = (attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
-            let walk = Walk::new(
-                &tree,
-                &|_, _| true,
-                root,
-                Vec::new(),
-                Vec::new(),
-                Depth::Tree,
-                soon(),
-            );
+            let root = Start::whole(attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
+            let walk = Walk::new(&tree, &|_, _| true, root, Depth::Tree, soon());
             let _others = budget.fill(shared * ENTRY_BYTES);
             let extra = budget.empty(Purpose::WalkEntries, None);
             let mut walk = walk.within(OWN_ITEMS_MIN, extra);
@@ -654,8 +672,8 @@ mod tests {
                 if slash {
                     after.push(b'/');
                 }
-                let root = (attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
-                let mut walk = Walk::new(&tree, &|_, _| true, root, Vec::new(), after.clone(), Depth::Tree, soon());
+                let root = Start::whole(attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
+                let mut walk = Walk::new(&tree, &|_, _| true, Start { after: after.clone(), ..root }, Depth::Tree, soon());
                 let mut listed = Vec::new();
                 while let Step::Entry(entry) = run(walk.next()).unwrap() {
                     listed.push(entry.path);
@@ -699,8 +717,8 @@ mod tests {
         let tree = Tree::of(&paths);
         run(async {
             let wanted = |path: &[u8], _| path.ends_with(b"777");
-            let root = (attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
-            let mut walk = Walk::new(&tree, &wanted, root, Vec::new(), Vec::new(), Depth::Tree, soon());
+            let root = Start::whole(attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
+            let mut walk = Walk::new(&tree, &wanted, root, Depth::Tree, soon());
             let mut found = Vec::new();
             while let Step::Entry(entry) = walk.next().await.unwrap() {
                 let held: usize = walk.levels.iter().map(|level| level.pending.len()).sum();
@@ -719,8 +737,8 @@ mod tests {
         let tree = Tree(Tree::of(&paths.collect()).0, true);
         let last = format!("{:06}", count - 1).into_bytes();
         let wanted = |path: &[u8], _| path == last;
-        let root = (attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
-        let mut walk = Walk::new(&tree, &wanted, root, Vec::new(), Vec::new(), Depth::Tree, soon());
+        let root = Start::whole(attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
+        let mut walk = Walk::new(&tree, &wanted, root, Depth::Tree, soon());
         assert!(matches!(run(walk.next()), Ok(Step::Entry(entry)) if entry.path == last));
         assert!(matches!(run(walk.next()), Ok(Step::End)));
     }
@@ -739,16 +757,8 @@ mod tests {
         }
         let tree = Tree::of(&paths);
         run(async {
-            let root = (attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
-            let mut walk = Walk::new(
-                &tree,
-                &|_, _| true,
-                root,
-                Vec::new(),
-                Vec::new(),
-                Depth::Tree,
-                soon(),
-            );
+            let root = Start::whole(attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
+            let mut walk = Walk::new(&tree, &|_, _| true, root, Depth::Tree, soon());
             let mut files = Vec::new();
             while let Step::Entry(entry) = walk.next().await.unwrap() {
                 let held: usize = walk.levels.iter().map(|level| level.pending.len()).sum();

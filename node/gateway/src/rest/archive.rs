@@ -34,7 +34,7 @@ use crate::files::locate::find_entry;
 use crate::files::omitted::Omitted;
 use crate::files::path::{FilePath, encode_path, query_value};
 use crate::files::tar_head::{ZEROS, header_of, padding, push_head};
-use crate::files::walk::{Depth, OWN_ITEMS_MIN, Step, Walk, WalkEntry, Wanted};
+use crate::files::walk::{Depth, OWN_ITEMS_MIN, Start, Step, Walk, WalkEntry, Wanted};
 use crate::files::zip_framing::ZipFraming;
 use crate::files::{SMALL_BYTES_MAX, names_of};
 
@@ -294,9 +294,9 @@ fn entries(
         let pages = StreamedPages(access);
         for top in tops {
             let is_tree = top.attributes.kind == FileKind::Directory;
-            let start = (top.attributes.clone(), [&top.path[..], b"/"].concat());
+            let start = Start::whole(top.attributes.clone(), [&top.path[..], b"/"].concat());
             let deadline = Instant::now() + WALK_TIME_MAX;
-            let mut walk = Walk::new(&pages, wanted, start, Vec::new(), Vec::new(), Depth::Tree, deadline)
+            let mut walk = Walk::new(&pages, wanted, start, Depth::Tree, deadline)
                 .within(OWN_ITEMS_MIN, access.empty_reservation(Purpose::WalkEntries));
             let mut next = Step::Entry(top);
             while let Step::Entry(entry) = next {

@@ -31,7 +31,7 @@ use crate::files::entries::{Entries, PAGE_BYTES};
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::locate::{display_names, kind_name};
 use crate::files::path::{ListPrefix, display, encode_path, joined, query_value};
-use crate::files::walk::{Depth, OWN_ITEMS_MIN, Step, Walk, WalkEntry};
+use crate::files::walk::{Depth, OWN_ITEMS_MIN, Start, Step, Walk, WalkEntry};
 
 /// The cursor of the next page: the last path seen (percent-encoded), or an offset if the listing is sorted.
 const NEXT_AFTER: HeaderName = HeaderName::from_static("x-next-after");
@@ -124,18 +124,16 @@ async fn walked_page(
     parameters: &ListParameters,
     deadline: Instant,
 ) -> Result<(Vec<WalkEntry>, Option<Vec<u8>>), ApiError> {
-    let below = start.1.len();
+    let (directory, path) = start;
+    let below = path.len();
     let wanted = |path: &[u8], kind| parameters.includes(&path[below..], kind);
-    let mut walk = Walk::new(
-        access,
-        &wanted,
-        start,
-        parameters.prefix.partial.to_vec(),
-        parameters.after.clone(),
-        parameters.depth,
-        deadline,
-    )
-    .within(
+    let start = Start {
+        directory,
+        path,
+        partial: parameters.prefix.partial.to_vec(),
+        after: parameters.after.clone(),
+    };
+    let mut walk = Walk::new(access, &wanted, start, parameters.depth, deadline).within(
         parameters.buffered_entries(),
         access.empty_reservation(Purpose::WalkEntries),
     );

@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 use quorumfs_proto::permissions::LIST;
 use quorumfs_proto::query::NAMES_ASKED_MAX;
 use quorumfs_proto::snapshot::{Snapshot, Version};
-use quorumfs_proto::{Attributes, FileKind, Name};
+use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
 use crate::files::access::{Access, if_present};
 use crate::files::budget::{ENTRY_BYTES, Purpose};
 use crate::files::entries::{Entries, PAGE_BYTES};
 use crate::files::error::ApiError;
 use crate::files::path::{decode_names, encode_path, joined};
-use crate::files::walk::{Depth, OWN_ITEMS_MIN, Step, Walk, WalkEntry};
+use crate::files::walk::{Depth, OWN_ITEMS_MIN, Start, Step, Walk, WalkEntry};
 
 const LISTED_MAX: usize = 1000;
 /// The time after which the search ends with what it has.
@@ -26,12 +26,27 @@ const SEARCH_TIME_MAX: Duration = Duration::from_secs(5);
 /// The result of a search.
 #[derive(Default)]
 pub(super) struct Deleted {
-    /// The entries that were seen last, each with that snapshot and its path there.
-    pub(super) latest: Vec<(Snapshot, WalkEntry)>,
+    /// The entries that disappeared last.
+    pub(super) latest: Vec<LastSeen>,
     /// The number of all that were found.
     pub(super) total: u64,
     /// Whether the time has run out.
     pub(super) is_partial: bool,
+}
+
+/// A deleted entry in the last snapshot that has it.
+pub(super) struct LastSeen {
+    pub(super) snapshot: Snapshot,
+    /// Its path leads through the snapshot.
+    pub(super) entry: WalkEntry,
+}
+
+/// Another directory that had the path of the searched one when `snapshot` was taken.
+struct Predecessor<'a> {
+    snapshot: &'a Snapshot,
+    /// The path that leads through the snapshot.
+    path: &'a [Name],
+    inode: InodeNumber,
 }
 
 struct Search<'a> {
@@ -57,30 +72,7 @@ pub(super) async fn search(
     };
     search.add_directory(path, directory, versions).await?;
     if depth == Depth::Tree && !versions.is_empty() && access.may(directory, LIST).await? {
-        let is_directory = |_: &[u8], kind| kind == FileKind::Directory;
-        let start = Vec::from_iter(
-            path.iter()
-                .flat_map(|name| name.as_bytes().iter().chain(b"/"))
-                .copied(),
-        );
-        let start = (directory.clone(), start);
-        let mut walk = Walk::new(
-            access,
-            &is_directory,
-            start,
-            Vec::new(),
-            Vec::new(),
-            depth,
-            search.deadline,
-        )
-        .within(OWN_ITEMS_MIN, access.empty_reservation(Purpose::WalkEntries));
-        while search.has_time() {
-            match walk.next().await? {
-                Step::Entry(below) => search.add_subdirectory(&below).await?,
-                Step::Paused { .. } => {}
-                Step::End => break,
-            }
-        }
+        search.add_tree(path, directory).await?;
     }
     search.keep_latest();
     Ok(search.found)
@@ -93,21 +85,37 @@ impl Search<'_> {
     }
 
     fn keep_latest(&mut self) {
-        self.found
-            .latest
-            .sort_by_key(|(snapshot, _)| Reverse(snapshot.id));
+        self.found.latest.sort_by_key(|seen| Reverse(seen.snapshot.id));
         self.found.latest.truncate(LISTED_MAX);
     }
 
-    /// Adds the entry `name` of the directory that has the path `then` in `snapshot`.
-    fn add(&mut self, snapshot: &Snapshot, then: &[Name], name: Name, attributes: Attributes) {
-        let path = joined(&[then, &[name]].concat());
-        self.found
-            .latest
-            .push((snapshot.clone(), WalkEntry { path, attributes }));
+    /// Adds the entry `name` of the directory that is at `parent_path` in `snapshot`.
+    fn add(&mut self, snapshot: &Snapshot, parent_path: &[Name], name: Name, attributes: Attributes) {
+        let path = joined(&[parent_path, &[name]].concat());
+        self.found.latest.push(LastSeen {
+            snapshot: snapshot.clone(),
+            entry: WalkEntry { path, attributes },
+        });
         if self.found.latest.len() == 2 * LISTED_MAX {
             self.keep_latest();
         }
+    }
+
+    /// Searches the directories below `top`, which is at `path`.
+    async fn add_tree(&mut self, path: &[Name], top: &Attributes) -> Result<(), ApiError> {
+        let access = self.access;
+        let prefix = path.iter().flat_map(|name| name.as_bytes().iter().chain(b"/"));
+        let start = Start::whole(top.clone(), prefix.copied().collect());
+        let mut walk = Walk::new(access, &is_directory, start, Depth::Tree, self.deadline)
+            .within(OWN_ITEMS_MIN, access.empty_reservation(Purpose::WalkEntries));
+        while self.has_time() {
+            match walk.next().await? {
+                Step::Entry(below) => self.add_subdirectory(&below).await?,
+                Step::Paused { .. } => {}
+                Step::End => break,
+            }
+        }
+        Ok(())
     }
 
     async fn add_subdirectory(&mut self, below: &WalkEntry) -> Result<(), ApiError> {
@@ -119,63 +127,75 @@ impl Search<'_> {
         self.add_directory(&path, &below.attributes, &versions).await
     }
 
+    /// Adds what is gone from the directory `present`, and from its predecessors among the `versions`.
     async fn add_directory(
         &mut self,
         path: &[Name],
-        now: &Attributes,
+        present: &Attributes,
         versions: &[Version],
     ) -> Result<(), ApiError> {
-        let own = if_present(self.access.deleted(path, now.inode).await)?.unwrap_or_default();
+        let own = if_present(self.access.deleted(path, present.inode).await)?.unwrap_or_default();
         self.found.total += own.total;
-        let mut known = BTreeSet::from_iter(own.entries.iter().map(|entry| entry.name.clone()));
+        let mut known_names = BTreeSet::new();
         for entry in own.entries {
-            let then = [path, &[Name::of_snapshots(), entry.snapshot.name.clone()]].concat();
-            self.add(&entry.snapshot, &then, entry.name, entry.found);
+            known_names.insert(entry.name.clone());
+            let parent_path = [path, &[Name::of_snapshots(), entry.snapshot.name.clone()]].concat();
+            self.add(&entry.snapshot, &parent_path, entry.name, entry.found);
         }
-        let mut states = BTreeSet::new();
+        // Many snapshots may have a predecessor with the same entries.
+        let mut searched = BTreeSet::new();
         for version in versions {
-            if let Some(then) = &version.found
-                && then.kind == FileKind::Directory
-                && then.inode.in_present() != now.inode
-                && states.insert((then.inode.in_present(), then.content_version))
-                && self.access.may(then, LIST).await?
-                && self.access.may(now, LIST).await?
+            if let Some(earlier) = &version.found
+                && earlier.kind == FileKind::Directory
+                && earlier.inode.in_present() != present.inode
+                && searched.insert((earlier.inode.in_present(), earlier.content_version))
+                && self.access.may(earlier, LIST).await?
+                && self.access.may(present, LIST).await?
             {
-                self.add_predecessor(version, &version.path(path), then, now, &mut known)
+                let predecessor = Predecessor {
+                    snapshot: &version.snapshot,
+                    path: &version.path(path),
+                    inode: earlier.inode,
+                };
+                self.add_predecessor(predecessor, present.inode, &mut known_names)
                     .await?;
             }
         }
         Ok(())
     }
 
-    /// Adds the entries of the directory `then` that neither `now` has, nor are `known`.
+    /// Adds the entries of `predecessor` whose names are neither in `present` nor among the `known_names`.
     async fn add_predecessor(
         &mut self,
-        version: &Version,
-        path: &[Name],
-        then: &Attributes,
-        now: &Attributes,
-        known: &mut BTreeSet<Name>,
+        predecessor: Predecessor<'_>,
+        present: InodeNumber,
+        known_names: &mut BTreeSet<Name>,
     ) -> Result<(), ApiError> {
-        let mut entries = Entries::of(then.inode);
+        let mut entries = Entries::of(predecessor.inode);
         while let Some(mut page) = if_present(entries.next_page(self.access).await)?.flatten() {
-            page.retain(|entry| !known.contains(&entry.name));
+            page.retain(|entry| !known_names.contains(&entry.name));
             for some in page.make_contiguous().chunks(NAMES_ASKED_MAX) {
-                let names = Vec::from_iter(some.iter().map(|entry| entry.name.clone()));
-                let present = self.access.lookup_all(now.inode, names).await?.entries;
-                known.extend(present.into_iter().map(|entry| entry.name));
+                let names = some.iter().map(|entry| entry.name.clone()).collect();
+                let existing = self.access.lookup_all(present, names).await?.entries;
+                known_names.extend(existing.into_iter().map(|entry| entry.name));
             }
             for entry in page {
-                if let Some(attributes) = entry.attributes.filter(|_| known.insert(entry.name.clone())) {
+                if let Some(attributes) = entry.attributes
+                    && known_names.insert(entry.name.clone())
+                {
                     self.found.total += 1;
-                    self.add(&version.snapshot, path, entry.name, attributes);
+                    self.add(predecessor.snapshot, predecessor.path, entry.name, attributes);
                 }
             }
-            self.found.is_partial |= known.len() > OWN_ITEMS_MIN + LISTED_MAX && !entries.is_finished();
+            self.found.is_partial |= known_names.len() > OWN_ITEMS_MIN + LISTED_MAX && !entries.is_finished();
             if !self.has_time() {
                 break;
             }
         }
         Ok(())
     }
+}
+
+fn is_directory(_path: &[u8], kind: FileKind) -> bool {
+    kind == FileKind::Directory
 }

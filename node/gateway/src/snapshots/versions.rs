@@ -72,7 +72,7 @@ pub(crate) async fn versions(caller: Caller, uri: Uri) -> Result<Json<VersionsVi
         deleted: lost
             .latest
             .into_iter()
-            .map(|(snapshot, entry)| view(&snapshot, entry))
+            .map(|seen| view(&seen.snapshot, seen.entry))
             .collect(),
         deleted_total: lost.total,
         deleted_is_partial: lost.is_partial,

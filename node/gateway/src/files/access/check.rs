@@ -1,20 +1,16 @@
 //! Decides whether a request may read, write or search an inode.
 //!
-//! Invariant: an inode in a snapshot needs its permissions of then, and those of its successor. The successor
-//! may be known only by its name, so [`Access::admit`] must see each entry that a lookup or a listing
-//! returns.
+//! Invariant: [`Access::admit`] sees each entry that a lookup or a listing returns, because the rules for
+//! snapshots in [`super::past`] depend on an entry's name.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
-use std::time::{Duration, Instant};
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use quorumfs_proto::permissions::{LIST, READ, SEARCH, WRITE, depends_on_acl, permits};
-use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{
-    Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Query, Timestamp, XattrName,
-};
+use quorumfs_proto::permissions::{WRITE, depends_on_acl, permits};
+use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, InodeNumber, Name, Query, XattrName};
 
+use super::past::SeenPast;
 use super::{Access, if_present};
 use crate::files::error::CallError;
 use crate::files::rights::Actor;
@@ -24,37 +20,19 @@ use crate::files::rights::Actor;
 pub(crate) const MARK_PREFIX: &str = "trusted.quorumfs.token.";
 /// A mark is trusted for this long although its directory has changed, as it does with every upload.
 const MARK_AGE_MAX: Duration = Duration::from_secs(2);
-/// The maximum number of cached extended attributes, of up to 4 KiB each.
-const GUARDS_MAX: usize = 1024;
 /// The maximum number of inodes that a request remembers.
 const REMEMBERED_MAX: usize = 256;
-
-/// The ACLs and marks that the node has read, so that a path costs one query at any depth.
-#[derive(Default)]
-pub(crate) struct GuardCache(Mutex<BTreeMap<(InodeNumber, XattrName), CachedGuard>>);
-
-struct CachedGuard {
-    value: Option<Bytes>,
-    /// The ctime of the inode, which every change of the value increases.
-    ctime: Timestamp,
-    read: Instant,
-}
 
 /// What a request has learned from its lookups.
 #[derive(Default)]
 pub(super) struct Seen {
     inodes: HashMap<InodeNumber, Attributes>,
     entries: HashMap<(InodeNumber, Name), Option<InodeNumber>>,
-    /// The permissions that the successors of inodes in snapshots deny.
-    closed_today: HashMap<InodeNumber, u16>,
-    /// The successors of deleted directories.
-    namesakes: HashMap<InodeNumber, InodeNumber>,
     /// The directories that were found to be the token's own, or the user's folders.
     pub(super) own: HashSet<InodeNumber>,
     /// The directories that were found to be above the user's folders, with their paths.
     pub(super) above: HashMap<InodeNumber, Vec<Name>>,
-    /// The newest snapshot that is known to be hidden, and the oldest that is known to be visible.
-    horizon: (SnapshotId, Option<SnapshotId>),
+    pub(super) past: SeenPast,
 }
 
 impl Seen {
@@ -111,13 +89,7 @@ impl Access {
             Actor::User(user) => depends_on_acl(inode, Some(user.uid)),
             Actor::Guests { like, .. } => like.iter().any(|(uid, _)| depends_on_acl(inode, *uid)),
         };
-        if self
-            .seen
-            .lock()
-            .closed_today
-            .get(&inode.inode)
-            .is_some_and(|closed| closed & wanted != 0)
-        {
+        if self.seen.lock().past.denied_by_successor(inode.inode) & wanted != 0 {
             return Ok(false);
         }
         let mut acl = None;
@@ -183,46 +155,8 @@ impl Access {
     }
 
     pub(crate) async fn access_acl(&self, inode: &Attributes) -> Result<Option<Bytes>, CallError> {
-        self.guard(inode, AclKind::Access.name(), Duration::ZERO).await
-    }
-
-    /// Returns an extended attribute. A value that is younger than `age_max` is used even if the inode has
-    /// changed.
-    async fn guard(
-        &self,
-        inode: &Attributes,
-        name: XattrName,
-        age_max: Duration,
-    ) -> Result<Option<Bytes>, CallError> {
-        if inode.xattr_count == 0 {
-            return Ok(None);
-        }
-        let cache = &self.caller.service.guards.0;
-        let key = (inode.inode, name.clone());
-        if let Some(cached) = cache.lock().get(&key)
-            && (cached.ctime == inode.ctime || (cached.value.is_some() && cached.read.elapsed() < age_max))
-        {
-            return Ok(cached.value.clone());
-        }
-        let (ctime, read) = (inode.ctime, Instant::now());
-        let value = match self.ask(Query::xattr(inode.inode, name)).await {
-            Err(CallError::Rejected(FsError::NoAttribute)) => None,
-            // A slice would keep the whole message in memory.
-            value => Some(Bytes::copy_from_slice(&value?)),
-        };
-        let mut cache = cache.lock();
-        if cache.len() >= GUARDS_MAX {
-            cache.clear();
-        }
-        cache.insert(
-            key,
-            CachedGuard {
-                value: value.clone(),
-                ctime,
-                read,
-            },
-        );
-        Ok(value)
+        self.cached_xattr(inode, AclKind::Access.name(), Duration::ZERO)
+            .await
     }
 
     /// Fails unless the request may learn that `found` is the entry `name` of `parent`: with 404 for a hidden
@@ -237,7 +171,7 @@ impl Access {
         if let Some(token) = self.caller.rights.limited_to
             && parent == InodeNumber::ROOT
         {
-            let mark = self.guard(found, mark_of(token), MARK_AGE_MAX).await?;
+            let mark = self.cached_xattr(found, mark_of(token), MARK_AGE_MAX).await?;
             if found.kind != FileKind::Directory || mark.as_deref() != Some(name.as_bytes()) {
                 return Err(CallError::Denied(format!(
                     "the token reaches only the top-level directories that it has created; an administrator can \
@@ -247,131 +181,8 @@ impl Access {
             self.seen.lock().own.insert(found.inode);
         }
         if let Some(snapshot) = found.inode.snapshot().filter(|_| !found.inode.is_list()) {
-            if parent.is_list() && !Box::pin(self.may_see(found.inode, snapshot)).await? {
-                return Err(CallError::Rejected(FsError::NotFound));
-            }
-            if self.caller.rights.actor != Actor::Unchecked {
-                Box::pin(self.note_successor(parent, name, found)).await?;
-            }
+            Box::pin(self.admit_past(parent, name, found, snapshot)).await?;
         }
         Ok(())
-    }
-
-    /// Records what today's permissions deny on `past`, the entry `name` of `parent`.
-    async fn note_successor(
-        &self,
-        parent: InodeNumber,
-        name: &Name,
-        past: &Attributes,
-    ) -> Result<(), CallError> {
-        let inode = past.inode;
-        let mut successors = if parent.is_list() {
-            // The request has just passed this directory.
-            vec![self.known(inode.in_present()).await?]
-        } else {
-            let namesake = self.seen.lock().namesakes.get(&parent).copied();
-            let (directory, name) = (namesake.unwrap_or(parent.in_present()), name.clone());
-            self.call(|filesystem| async move {
-                filesystem
-                    .snapshots()
-                    .successor(inode, Some((directory, &name)))
-                    .await
-            })
-            .await?
-        }
-        .into_iter();
-        let Some(today) = successors.next() else {
-            return Ok(());
-        };
-        let is_directory = today.kind == FileKind::Directory;
-        let mut closed = 0;
-        if !self.may(&today, READ).await? {
-            closed |= if is_directory { READ } else { LIST };
-        }
-        if is_directory && !self.may(&today, SEARCH).await? {
-            closed |= SEARCH;
-        }
-        for above in successors {
-            if !self.may(&above, SEARCH).await? {
-                closed = LIST;
-            }
-        }
-        let mut seen = self.seen.lock();
-        if closed != 0 {
-            seen.closed_today.insert(inode, closed);
-        }
-        if is_directory && today.inode != inode.in_present() {
-            seen.namesakes.insert(inode, today.inode);
-        }
-        Ok(())
-    }
-
-    /// Whether the request may see the version of `directory` in `snapshot`. It must have been within reach
-    /// at that time: a directory that is moved brings along its `.snapshots`, which show what it contained at
-    /// its old place.
-    pub(crate) async fn may_see(
-        &self,
-        directory: InodeNumber,
-        snapshot: SnapshotId,
-    ) -> Result<bool, CallError> {
-        let rights = &self.caller.rights;
-        if !self.is_after_horizon(snapshot).await? {
-            return Ok(false);
-        }
-        if rights.home.is_empty() && !rights.is_restricted() {
-            return Ok(true);
-        }
-        if rights.limited_to.is_some() || rights.reach.is_some() {
-            let own = self.seen.lock().own.clone();
-            let was_in_own = self.was_in(&own, directory, snapshot).await?;
-            if !was_in_own || rights.top_depth(&rights.home) > rights.home.len() {
-                return Ok(was_in_own);
-            }
-        }
-        let home = self.ask(Query::resolve(InodeNumber::ROOT, rights.home.to_vec()));
-        self.was_in(&[home.await?.inode].into(), directory, snapshot)
-            .await
-    }
-
-    /// Whether the request could have reached `directory` from one of `tops` at the time of `snapshot`.
-    async fn was_in(
-        &self,
-        tops: &HashSet<InodeNumber>,
-        directory: InodeNumber,
-        snapshot: SnapshotId,
-    ) -> Result<bool, CallError> {
-        let mut inode = directory.in_present();
-        loop {
-            let is_above = inode != directory.in_present();
-            if !is_above && tops.contains(&inode) {
-                return Ok(true);
-            }
-            let Some(then) = if_present(self.known(inode.in_snapshot(snapshot)).await)? else {
-                return Ok(false);
-            };
-            if is_above && !self.may(&then, SEARCH).await? {
-                return Ok(false);
-            }
-            if tops.contains(&inode) || then.parent.in_present() == inode {
-                return Ok(tops.contains(&inode));
-            }
-            inode = then.parent.in_present();
-        }
-    }
-
-    /// Whether `snapshot` is new enough for the request's token.
-    pub(crate) async fn is_after_horizon(&self, snapshot: SnapshotId) -> Result<bool, CallError> {
-        let Some(horizon) = self.caller.rights.horizon else {
-            return Ok(true);
-        };
-        let (mut hidden, mut visible) = self.seen.lock().horizon;
-        if snapshot > hidden && visible.is_none() {
-            let all = self.ask(Query::snapshots()).await?.snapshots;
-            let (old, new) = all.split_at(all.partition_point(|snapshot| snapshot.time < horizon));
-            hidden = old.last().map_or(hidden, |last| last.id);
-            visible = new.first().map(|first| first.id);
-            self.seen.lock().horizon = (hidden, visible);
-        }
-        Ok(visible.is_some_and(|visible| snapshot >= visible))
     }
 }
