@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::symlink;
+use std::path::Path;
 use std::process::Command;
 
 use quorumfs_tests::environment::binary;
@@ -83,13 +84,42 @@ fn is_mount_option(sandbox: &Sandbox, option: &str) -> bool {
     output.expect("run mount.quorumfs").status.success()
 }
 
+/// Returns the string literals that a node may send. Those of the command only expect a name.
+fn strings_of_node() -> BTreeSet<String> {
+    let files = ["node", "proto"].into_iter().flat_map(sources);
+    files
+        .filter(|(path, _)| !path.starts_with("node/cli"))
+        .flat_map(|(path, text)| strings_outside_tests(&path, &text))
+        .collect()
+}
+
+/// Returns the string literals of a source file, except those in tests and comments.
+fn strings_outside_tests(path: &Path, text: &str) -> Vec<String> {
+    if path.iter().any(|name| name == "tests" || name == "tests.rs") {
+        return Vec::new();
+    }
+    let code = text.lines().take_while(|line| !line.ends_with("mod tests {"));
+    code.filter(|line| !line.trim_start().starts_with("//"))
+        .flat_map(|line| line.split('"').skip(1).step_by(2))
+        .map(String::from)
+        .collect()
+}
+
+#[test]
+fn literals_of_tests_keep_no_name_alive() {
+    let text = "// \"comment\"\nsend(\"real\");\n#[cfg(test)]\nmod tests {\n    expect(\"gone\");\n}";
+    assert_eq!(strings_outside_tests(Path::new("node/src/a.rs"), text), ["real"]);
+    for path in ["node/src/tests.rs", "node/src/tests/a.rs", "node/tests/a.rs"] {
+        assert!(strings_outside_tests(Path::new(path), text).is_empty(), "{path}");
+    }
+}
+
 #[test]
 fn released_names_still_exist() {
     let sandbox = Sandbox::light("released");
     let cluster = Cluster::builder(&sandbox).nodes(1).start();
     let (requests, fields) = described(&cluster.http(1).get("/openapi.json").expect(&[200]).json());
-    let sources = sources("node");
-    let strings: BTreeSet<&str> = sources.iter().flat_map(|(_, text)| text.split('"')).collect();
+    let strings = strings_of_node();
     let variables = PROGRAMS.map(|program| help(&[program])).concat();
     let mut said = BTreeMap::new();
     let mut lost = Vec::new();
