@@ -142,6 +142,7 @@ mod mount {
     mod removed_in_use;
     mod restarts;
     mod sessions;
+    mod twins;
 }
 
 /// The S3 interface.

@@ -15,15 +15,14 @@ use nix::sys::signal::Signal;
 use quorumfs_tests::environment::{Finally, HANG, wait_for};
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::posix::{self, write_synced};
-use quorumfs_tests::{Cluster, Mount, Random, Sandbox, Stopwatch};
+use quorumfs_tests::{Cluster, Mount, Sandbox, Stopwatch};
 
+use super::twins::{Driver, Twins, difference_of};
 use crate::databases::fences::listed;
 
 /// Longer than a lease.
 const PAUSE: Duration = Duration::from_secs(3);
 const PAGE_BYTES: u64 = 4096;
-/// The number of calls that the report of a violation shows.
-const SHOWN_MAX: usize = 12;
 
 const USERS: [u32; 2] = [1234, 1235];
 /// The group of the files with ACLs. It has no members.
@@ -59,12 +58,7 @@ fn same<T: PartialEq + Debug>(rule: Rule, what: &str, found: T, expected: T) -> 
 
 fn same_bytes(rule: Rule, what: &str, found: io::Result<Vec<u8>>, expected: &[u8]) -> Outcome {
     let found = found.map_err(|error| (rule, format!("{what}: {error}")))?;
-    same(rule, &format!("{what}: length"), found.len(), expected.len())?;
-    let first = found
-        .iter()
-        .zip(expected)
-        .position(|(found, expected)| found != expected);
-    same(rule, &format!("{what}: first wrong byte"), first, None)
+    difference_of(&found, expected).map_or(Ok(()), |difference| Err((rule, format!("{what}: {difference}"))))
 }
 
 fn open(path: &Path, flags: i32) -> File {
@@ -100,10 +94,9 @@ fn acl(permissions: [u16; 2]) -> Vec<u8> {
     value
 }
 
-/// A handle that stays open, and its twin on tmpfs.
-struct Held {
-    here: File,
-    local: File,
+/// One mount's view of a file that both keep open.
+struct Sharer {
+    handles: Twins<File>,
     appends: bool,
     /// Whether the other mount has truncated the file since this one asked for the size.
     is_cut: bool,
@@ -120,25 +113,21 @@ enum Shortage {
 
 struct Judge<'a> {
     cluster: &'a Cluster<'a>,
-    mounts: [Mount; 2],
-    local: PathBuf,
+    driver: Driver,
     /// The file that fills the node's disk.
     filler: PathBuf,
-    random: Random,
-    /// The calls of the current episode.
-    trace: Vec<String>,
     violations: BTreeMap<Rule, Vec<String>>,
 }
 
 impl Judge<'_> {
     /// Runs `episode` in the new directory `name`.
     fn run(&mut self, name: &str, episode: impl FnOnce(&mut Self, &str) -> Outcome) {
-        self.trace.clear();
-        let mount = self.any_mount();
-        self.on_both(mount, |root| fs::create_dir(root.join(name)));
+        self.driver.trace.clear();
+        let mount = self.driver.any_mount();
+        self.driver.on_both(mount, |root| fs::create_dir(root.join(name)));
         let start = Stopwatch::start();
         if let Err((rule, text)) = episode(self, name) {
-            let calls = self.trace[self.trace.len().saturating_sub(SHOWN_MAX)..].join("\n  ");
+            let calls = self.driver.recent_calls();
             eprintln!("VIOLATION of {rule:?} in {name}: {text}, after\n  {calls}");
             self.violations
                 .entry(rule)
@@ -148,44 +137,34 @@ impl Judge<'_> {
         eprintln!("{name} took {:?}", start.elapsed());
     }
 
-    fn any_mount(&mut self) -> usize {
-        self.random.below(2) as usize
-    }
-
     /// Small writes are inlined in commands, and larger ones are stored as chunks.
     fn any_bytes(&mut self) -> Vec<u8> {
-        let most = [20, 200, 5000, 70_000][self.random.below(4) as usize];
-        let length = self.random.below(most) as usize + 1;
-        self.random.bytes(length)
+        let most = [20, 200, 5000, 70_000][self.driver.random.below(4) as usize];
+        let length = self.driver.random.below(most) as usize + 1;
+        self.driver.random.bytes(length)
     }
 
     fn any_pages(&mut self, most: u64) -> Vec<u8> {
-        let length = (self.random.below(most) + 1) * PAGE_BYTES;
-        self.random.bytes(length as usize)
+        let length = (self.driver.random.below(most) + 1) * PAGE_BYTES;
+        self.driver.random.bytes(length as usize)
     }
 
     fn pause(&mut self, time: Duration) {
-        self.trace.push(format!("idle for {time:?}"));
+        self.driver.trace.push(format!("idle for {time:?}"));
         std::thread::sleep(time);
-    }
-
-    /// Makes a change that must succeed on `mount` and on tmpfs.
-    #[track_caller]
-    fn on_both(&self, mount: usize, change: impl Fn(&Path) -> io::Result<()>) {
-        change(self.mounts[mount].directory()).expect("a change on the mount");
-        change(self.local.as_path()).expect("a change on tmpfs");
     }
 
     /// Creates a file in `directory`, and returns its path from the root.
     fn create(&mut self, directory: &str, content: &[u8]) -> String {
         let path = format!("{directory}/file");
-        let mount = self.any_mount();
-        self.on_both(mount, |root| write_synced(&root.join(&path), content));
+        let mount = self.driver.any_mount();
+        self.driver
+            .on_both(mount, |root| write_synced(&root.join(&path), content));
         path
     }
 
     fn expected(&self, path: &str) -> Vec<u8> {
-        fs::read(self.local.join(path)).expect("read from tmpfs")
+        fs::read(self.driver.local.join(path)).expect("read from tmpfs")
     }
 
     fn further_mount(&self) -> Mount {
@@ -199,8 +178,8 @@ impl Judge<'_> {
         let fresh = self.further_mount();
         let mounts = [
             ("a fresh mount", &fresh),
-            ("mount 0", &self.mounts[0]),
-            ("mount 1", &self.mounts[1]),
+            ("mount 0", &self.driver.mounts[0]),
+            ("mount 1", &self.driver.mounts[1]),
         ];
         let outcome = mounts
             .into_iter()
@@ -214,20 +193,19 @@ impl Judge<'_> {
         const STEPS: u64 = 80;
         let content = self.any_bytes();
         let path = self.create(directory, &content);
-        let mut held = [0, 1].map(|mount: usize| Held {
-            here: open(&self.mounts[mount].path(&path), 0),
-            local: open(&self.local.join(&path), 0),
+        let mut sharers = [0, 1].map(|mount: usize| Sharer {
+            handles: self.driver.try_on_both(mount, |root| open(&root.join(&path), 0)),
             appends: false,
             is_cut: false,
             is_stale: false,
         });
-        let pause_at = pauses.then(|| self.random.below(STEPS));
+        let pause_at = pauses.then(|| self.driver.random.below(STEPS));
         for step in 0..STEPS {
             if pause_at == Some(step) {
                 self.pause(PAUSE);
             }
-            let mount = self.any_mount();
-            let [first, second] = &mut held;
+            let mount = self.driver.any_mount();
+            let [first, second] = &mut sharers;
             let (own, other) = if mount == 0 {
                 (first, second)
             } else {
@@ -238,72 +216,76 @@ impl Judge<'_> {
         self.same_everywhere(Rule::Content, &path)
     }
 
-    fn take_turn(&mut self, path: &str, mount: usize, own: &mut Held, other: &mut Held) -> Outcome {
-        let size = own.local.metadata().expect("fstat").len();
+    fn take_turn(&mut self, path: &str, mount: usize, own: &mut Sharer, other: &mut Sharer) -> Outcome {
+        let size = own.handles.local.metadata().expect("fstat").len();
         let bytes = self.any_bytes();
         let length = bytes.len();
-        match self.random.below(16) {
+        match self.driver.random.below(16) {
             0..=4 => {
-                self.trace
+                self.driver
+                    .trace
                     .push(format!("{mount}: seek to the end, {size}, and write {length}"));
-                same(Rule::Size, "lseek", seek_end(&own.here), seek_end(&own.local))?;
-                for mut file in [&own.here, &own.local] {
-                    file.write_all(&bytes).expect("write");
-                    file.sync_all().expect("fsync");
-                }
+                same(
+                    Rule::Size,
+                    "lseek",
+                    seek_end(&own.handles.here),
+                    seek_end(&own.handles.local),
+                )?;
+                own.handles
+                    .on_both(|mut file| file.write_all(&bytes).and_then(|()| file.sync_all()));
                 own.is_cut = false;
                 other.is_stale |= other.is_cut;
             }
             5..=9 => {
-                let seeks = self.random.below(2) == 0;
-                let maps = self.random.below(3) != 0;
+                let seeks = self.driver.random.below(2) == 0;
+                let maps = self.driver.random.below(3) != 0;
                 let query = if seeks { "lseek" } else { "fstat" };
                 let access = if maps { "map" } else { "read" };
-                self.trace.push(format!("{mount}: {query}, and {access} {size}"));
+                self.driver
+                    .trace
+                    .push(format!("{mount}: {query}, and {access} {size}"));
                 let found = match seeks {
-                    true => seek_end(&own.here),
-                    false => own.here.metadata().expect("fstat").len(),
+                    true => seek_end(&own.handles.here),
+                    false => own.handles.here.metadata().expect("fstat").len(),
                 };
                 same(Rule::Size, query, found, size)?;
                 own.is_cut = false;
                 let found = if maps {
-                    let mapped = posix::read_mapped(&own.here, size as usize);
+                    let mapped = posix::read_mapped(&own.handles.here, size as usize);
                     let readable = mapped.as_ref().map(Vec::len).map_err(ToString::to_string);
                     same(Rule::Mapping, "bytes before SIGBUS", readable, Ok(size as usize))?;
                     mapped
                 } else {
-                    read_start(&own.here, size as usize)
+                    read_start(&own.handles.here, size as usize)
                 };
                 if !own.is_stale {
                     same_bytes(Rule::Content, access, found, &self.expected(path))?;
                 }
             }
             10 | 11 => {
-                let new_size = self.random.below(size + size / 2 + 1);
-                self.trace
+                let new_size = self.driver.random.below(size + size / 2 + 1);
+                self.driver
+                    .trace
                     .push(format!("{mount}: truncate from {size} to {new_size}"));
-                for file in [&own.here, &own.local] {
-                    file.set_len(new_size).expect("ftruncate");
-                }
+                own.handles.on_both(|file| file.set_len(new_size));
                 own.is_stale |= own.is_cut;
                 other.is_stale |= other.is_cut && new_size > size;
                 other.is_cut |= new_size < size;
             }
             12 | 13 => {
                 // With O_APPEND, Linux ignores the offset.
-                let offset = self.random.below(size + 2 * PAGE_BYTES);
-                self.trace
+                let offset = self.driver.random.below(size + 2 * PAGE_BYTES);
+                self.driver
+                    .trace
                     .push(format!("{mount}: write {length} at {offset} of {size}"));
-                for file in [&own.here, &own.local] {
-                    file.write_all_at(&bytes, offset).expect("pwrite");
-                    file.sync_all().expect("fsync");
-                }
+                own.handles
+                    .on_both(|file| file.write_all_at(&bytes, offset).and_then(|()| file.sync_all()));
                 own.is_stale |= own.is_cut;
                 if own.appends && !own.is_stale {
                     // The kernel has cached the bytes where it believed the file to end.
                     let mut found = vec![0; length];
                     let mut expected = self.expected(path);
-                    let read = own.here.read_at(&mut found, 0).expect("pread");
+                    let read = own.handles.here.read_at(&mut found, 0).expect("pread");
                     found.truncate(read);
                     expected.truncate(read);
                     same_bytes(Rule::Content, "the start after an append", Ok(found), &expected)?;
@@ -312,16 +294,17 @@ impl Judge<'_> {
             }
             14 => {
                 own.appends = !own.appends;
-                self.trace.push(format!("{mount}: O_APPEND is {}", own.appends));
+                self.driver
+                    .trace
+                    .push(format!("{mount}: O_APPEND is {}", own.appends));
                 let flags = if own.appends { libc::O_APPEND } else { 0 };
-                for file in [&own.here, &own.local] {
-                    posix::set_status_flags(file, flags).expect("fcntl");
-                }
+                own.handles.on_both(|file| posix::set_status_flags(file, flags));
             }
             _ => {
-                self.trace
+                self.driver
+                    .trace
                     .push(format!("{mount}: read {size} through a new handle"));
-                let found = fs::read(self.mounts[mount].path(path));
+                let found = fs::read(self.driver.mounts[mount].path(path));
                 same_bytes(Rule::Content, "a new handle", found, &self.expected(path))?;
                 own.is_cut = false;
                 own.is_stale = false;
@@ -335,23 +318,23 @@ impl Judge<'_> {
     fn change_flags(&mut self, directory: &str, at_open: i32) -> Outcome {
         const PAGES: u64 = 16;
         const STEPS: usize = 20;
-        let content = self.random.bytes((PAGES * PAGE_BYTES) as usize);
+        let content = self.driver.random.bytes((PAGES * PAGE_BYTES) as usize);
         let path = self.create(directory, &content);
         let mut doomed = self.further_mount();
         let here = open(&doomed.path(&path), at_open);
-        let local = open(&self.local.join(&path), 0);
+        let local = open(&self.driver.local.join(&path), 0);
         for step in 1..=STEPS {
             // Appends can be durable for other reasons.
-            let is_direct = step == STEPS || self.random.below(2) == 0;
-            let appends = step != STEPS && self.random.below(3) == 0;
+            let is_direct = step == STEPS || self.driver.random.below(2) == 0;
+            let appends = step != STEPS && self.driver.random.below(3) == 0;
             let append = if appends { libc::O_APPEND } else { 0 };
             let direct = if is_direct { libc::O_DIRECT } else { 0 };
             posix::set_status_flags(&here, append | direct).expect("fcntl");
             posix::set_status_flags(&local, append).expect("fcntl");
-            let offset = self.random.below(PAGES) * PAGE_BYTES;
+            let offset = self.driver.random.below(PAGES) * PAGE_BYTES;
             let bytes = self.any_pages(4);
             let length = bytes.len();
-            self.trace.push(format!(
+            self.driver.trace.push(format!(
                 "write {length} at {offset}, direct: {is_direct}, append: {appends}"
             ));
             for file in [&local, &here] {
@@ -364,10 +347,10 @@ impl Judge<'_> {
                 here.sync_all().expect("fsync");
             }
             let expected = self.expected(&path);
-            match self.random.below(3) {
+            match self.driver.random.below(3) {
                 0 => {
-                    let mount = self.any_mount();
-                    let found = fs::read(self.mounts[mount].path(&path));
+                    let mount = self.driver.any_mount();
+                    let found = fs::read(self.driver.mounts[mount].path(&path));
                     same_bytes(Rule::Flags, "another mount", found, &expected)?;
                 }
                 1 => same_bytes(
@@ -380,7 +363,7 @@ impl Judge<'_> {
             }
         }
         doomed.kill_with_guard();
-        self.trace.push("kill -9 of the mount".to_string());
+        self.driver.trace.push("kill -9 of the mount".to_string());
         self.same_everywhere(Rule::Flags, &path)
     }
 
@@ -390,7 +373,7 @@ impl Judge<'_> {
         let mut paths = Vec::from_iter((0..FILES).map(|file| format!("{directory}/{file}")));
         for path in &paths {
             let value = self.any_acl();
-            self.on_both(0, |root| {
+            self.driver.on_both(0, |root| {
                 let path = root.join(path);
                 write_synced(&path, b"confidential")?;
                 chown(&path, None, Some(GROUP))?;
@@ -404,16 +387,17 @@ impl Judge<'_> {
             self.same_access(1, &paths)?;
             self.pause(pause);
             // The other mount stays idle until all changes are made.
-            let mount = self.any_mount();
+            let mount = self.driver.any_mount();
             let places = ["found", "listed"].map(|how| format!("{directory}/{how}-{round}"));
             for place in &places {
-                self.on_both(mount, |root| fs::create_dir(root.join(place)));
+                self.driver
+                    .on_both(mount, |root| fs::create_dir(root.join(place)));
             }
             for (file, path) in paths.iter_mut().enumerate() {
                 let old = path.clone();
                 let value = self.any_acl();
-                let removes = self.random.below(4) == 0;
-                self.on_both(mount, |root| {
+                let removes = self.driver.random.below(4) == 0;
+                self.driver.on_both(mount, |root| {
                     let path = root.join(&old);
                     if removes && posix::get_xattr(&path, ACL).is_ok() {
                         posix::remove_xattr(&path, ACL)
@@ -421,18 +405,23 @@ impl Judge<'_> {
                         posix::set_xattr(&path, ACL, &value, 0)
                     }
                 });
-                let new = format!("{}/{file}", places[self.random.below(2) as usize]);
-                match self.random.below(5) {
+                let new = format!("{}/{file}", places[self.driver.random.below(2) as usize]);
+                match self.driver.random.below(5) {
                     0 => continue,
-                    1 | 2 => self.on_both(mount, |root| fs::rename(root.join(&old), root.join(&new))),
-                    _ => self.on_both(mount, |root| fs::hard_link(root.join(&old), root.join(&new))),
+                    1 | 2 => self
+                        .driver
+                        .on_both(mount, |root| fs::rename(root.join(&old), root.join(&new))),
+                    _ => self
+                        .driver
+                        .on_both(mount, |root| fs::hard_link(root.join(&old), root.join(&new))),
                 }
                 *path = new;
             }
-            posix::sync_directory(self.mounts[mount].directory()).expect("fsync");
-            self.trace
+            posix::sync_directory(self.driver.mounts[mount].directory()).expect("fsync");
+            self.driver
+                .trace
                 .push(format!("{mount}: new ACLs and names in round {round}"));
-            let listing = fs::read_dir(self.mounts[1 - mount].path(&places[1])).expect("list");
+            let listing = fs::read_dir(self.driver.mounts[1 - mount].path(&places[1])).expect("list");
             listing.for_each(|entry| drop(entry.expect("list")));
             self.same_access(1 - mount, &paths)?;
         }
@@ -440,7 +429,7 @@ impl Judge<'_> {
     }
 
     fn any_acl(&mut self) -> Vec<u8> {
-        acl(USERS.map(|_| [0, 0, 4, 6][self.random.below(4) as usize]))
+        acl(USERS.map(|_| [0, 0, 4, 6][self.driver.random.below(4) as usize]))
     }
 
     fn same_access(&self, mount: usize, paths: &[String]) -> Outcome {
@@ -448,10 +437,12 @@ impl Judge<'_> {
             // Most files are only read, because a writer's lease could be recalled instead of expiring.
             let writes = file.is_multiple_of(3);
             for user in USERS {
-                let [found, expected] = [self.mounts[mount].path(path), self.local.join(path)].map(|path| {
-                    let opened = posix::as_user(user, || File::options().read(true).write(writes).open(path));
-                    opened.map(drop).map_err(|error| error.kind())
-                });
+                let [found, expected] = [self.driver.mounts[mount].path(path), self.driver.local.join(path)]
+                    .map(|path| {
+                        let opened =
+                            posix::as_user(user, || File::options().read(true).write(writes).open(path));
+                        opened.map(drop).map_err(|error| error.kind())
+                    });
                 let what = format!("user {user} opens {path} on mount {mount}, for writing: {writes}");
                 same(Rule::Acl, &what, found, expected)?;
             }
@@ -463,14 +454,14 @@ impl Judge<'_> {
     fn run_short(&mut self, directory: &str, mount: usize, shortage: Shortage) -> Outcome {
         const FILE_BYTES: u64 = 4 << 20;
         const FAILURES: usize = 6;
-        let limited = self.mounts[mount].path(directory);
+        let limited = self.driver.mounts[mount].path(directory);
         let set_quota = |value: &[u8]| posix::set_xattr(&limited, QUOTA, value, 0).expect("set a quota");
         if shortage == Shortage::Quota {
             set_quota(b"bytes=1MiB");
         }
         let path = self.create(directory, b"image");
-        let here = open(&self.mounts[mount].path(&path), 0);
-        let local = open(&self.local.join(&path), 0);
+        let here = open(&self.driver.mounts[mount].path(&path), 0);
+        let local = open(&self.driver.local.join(&path), 0);
         for file in [&here, &local] {
             file.set_len(FILE_BYTES).expect("ftruncate");
         }
@@ -493,13 +484,14 @@ impl Judge<'_> {
         while failures < FAILURES && outcome.is_ok() {
             assert!(start.elapsed() < HANG, "writes do not fail: {shortage:?}");
             // Some of the writes extend the file.
-            let offset = self.random.below(FILE_BYTES + FILE_BYTES / 8);
-            let (offset, bytes) = match self.random.below(2) {
+            let offset = self.driver.random.below(FILE_BYTES + FILE_BYTES / 8);
+            let (offset, bytes) = match self.driver.random.below(2) {
                 0 => (offset - offset % PAGE_BYTES, self.any_pages(64)),
                 _ => (offset, self.any_bytes()),
             };
             let written = here.write_at(&bytes, offset);
-            self.trace
+            self.driver
+                .trace
                 .push(format!("{mount}: write {} at {offset}: {written:?}", bytes.len()));
             let accepted = written.unwrap_or_else(|error| {
                 assert_eq!(error.raw_os_error(), Some(code), "{error}");
@@ -558,9 +550,9 @@ impl Judge<'_> {
                 .http(1)
                 .delete(&format!("/mounts/{session}"))
                 .expect(&[204]);
-            let mount = self.any_mount();
+            let mount = self.driver.any_mount();
             let bytes = self.any_bytes();
-            self.on_both(mount, |root| {
+            self.driver.on_both(mount, |root| {
                 let file = open(&root.join(&path), 0);
                 file.lock()?;
                 file.write_all_at(&bytes, 0)?;
@@ -573,8 +565,8 @@ impl Judge<'_> {
             fs::read(absent.path(&path)).is_ok_and(|found| found == expected)
         });
         for _ in 0..6 {
-            let offset = self.random.below(content.len() as u64 / PAGE_BYTES) * PAGE_BYTES;
-            let bytes = if self.random.below(2) == 0 {
+            let offset = self.driver.random.below(content.len() as u64 / PAGE_BYTES) * PAGE_BYTES;
+            let bytes = if self.driver.random.below(2) == 0 {
                 self.any_pages(8)
             } else {
                 self.any_bytes()
@@ -582,7 +574,7 @@ impl Judge<'_> {
             let written = fenced
                 .write_all_at(&bytes, offset)
                 .and_then(|()| fenced.sync_all());
-            self.trace.push(format!(
+            self.driver.trace.push(format!(
                 "write {} at {offset} and fsync: {written:?}",
                 bytes.len()
             ));
@@ -603,21 +595,15 @@ impl Judge<'_> {
 #[test]
 fn mounts_behave_like_a_disk() {
     let sandbox = Sandbox::light("like-disk");
-    let random = Random::announced();
     let disk = sandbox.small_disk("disk", 400);
     let cluster = Cluster::builder(&sandbox)
         .nodes(1)
         .data_directory(1, disk)
         .start();
-    let local = sandbox.small_disk("local", 128);
-    fs::create_dir(&local).expect("mkdir");
     let mut judge = Judge {
         cluster: &cluster,
-        mounts: [cluster.mount(), cluster.mount_by_default()],
-        local,
+        driver: Driver::new(&sandbox, [cluster.mount(), cluster.mount_by_default()]),
         filler: sandbox.path("disk/filler"),
-        random,
-        trace: Vec::new(),
         violations: BTreeMap::new(),
     };
     for number in 0..8 {
@@ -637,10 +623,8 @@ fn mounts_behave_like_a_disk() {
             judge.run_short(at, mount, Shortage::Quota)
         });
     }
-    let mount = judge.any_mount();
+    let mount = judge.driver.any_mount();
     judge.run("full", |judge, at| judge.run_short(at, mount, Shortage::Disk));
     assert!(judge.violations.is_empty(), "{:#?}", judge.violations);
-    for mount in judge.mounts {
-        mount.unmount();
-    }
+    judge.driver.unmount();
 }

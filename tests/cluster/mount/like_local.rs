@@ -1,38 +1,36 @@
 //! Runs the same random calls on two mounts and on a local filesystem, and requires identical results.
 
-use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use nix::fcntl::{FallocateFlags, RenameFlags, fallocate};
 use quorumfs_tests::mount::MountOptions;
-use quorumfs_tests::{Cluster, Random, Sandbox, posix};
+use quorumfs_tests::{Cluster, Random, Sandbox, posix, shell};
+
+use super::twins::{Driver, Twins, summary};
 
 const STEPS: usize = 4000;
 /// Maximum number of files that are kept open.
-const HELD_MAX: usize = 6;
+const OPEN_FILES_MAX: usize = 6;
 /// There are few paths, so that calls often affect the same files.
 const PATHS: [&str; 9] = ["a", "b", "c", "a/a", "a/b", "b/a", "b/c", "a/b/a", "a/b/c"];
 
 /// A file that is open on a mount, and its twin on the local filesystem.
-struct Held {
+struct OpenFile {
     mount: usize,
     path: &'static str,
-    here: File,
-    local: File,
+    handles: Twins<File>,
     /// Whether the other mount has written to the file since it was opened. If so, this handle must show the
     /// new size, but need not show the new data (close-to-open).
     is_stale: bool,
 }
 
-impl Held {
-    /// Notes that `mount` has written to the local file `inode`.
-    fn note_write(&mut self, mount: usize, inode: u64) {
-        let own = self.local.metadata().expect("stat").ino();
-        self.is_stale |= mount != self.mount && inode == own;
+impl OpenFile {
+    fn local_inode(&self) -> u64 {
+        self.handles.local.metadata().expect("stat").ino()
     }
 }
 
@@ -234,65 +232,133 @@ fn answer(root: &Path, call: &Call) -> io::Result<Vec<u8>> {
     }
 }
 
-/// The most recent calls, for diagnosing a failure.
-#[derive(Default)]
-struct Trace {
-    lines: VecDeque<String>,
+struct Judge {
+    /// Declared first, so that they are closed before their mounts end.
+    files: Vec<OpenFile>,
+    driver: Driver,
     step: usize,
 }
 
-impl Trace {
+impl Judge {
+    fn take_step(&mut self) {
+        let mount = self.driver.any_mount();
+        match self.driver.random.below(10) {
+            0 if self.files.len() < OPEN_FILES_MAX => self.open(mount),
+            1 if !self.files.is_empty() => self.write_or_close(),
+            2 if !self.files.is_empty() => self.read(),
+            _ => self.call_by_path(mount),
+        }
+    }
+
     /// Asserts that two calls returned the same bytes or the same error.
-    fn compare(&mut self, what: impl Debug, here: io::Result<Vec<u8>>, local: io::Result<Vec<u8>>) {
-        const SHOWN_MAX: usize = 40;
-        let told = |answer: &io::Result<Vec<u8>>| match answer {
-            Ok(bytes) => format!(
-                "{} bytes {}",
-                bytes.len(),
-                bytes[..bytes.len().min(20)].escape_ascii()
-            ),
-            Err(error) => format!("{error}"),
-        };
+    fn compare(&mut self, what: impl Debug, results: Twins<io::Result<Vec<u8>>>) {
         let mut what = format!("{what:?}");
         what.truncate(what.floor_char_boundary(160));
-        if self.lines.len() == SHOWN_MAX {
-            self.lines.pop_front();
+        self.driver
+            .trace
+            .push(format!("{} {what}: {}", self.step, summary(&results.local)));
+        if let Some(difference) = results.difference() {
+            panic!(
+                "on the mount: {difference}, after\n  {}",
+                self.driver.recent_calls()
+            );
         }
-        self.lines
-            .push_back(format!("{} {what}: {}", self.step, told(&local)));
-        let is_same = match (&here, &local) {
-            (Ok(here), Ok(local)) => here == local,
-            (Err(here), Err(local)) => here.raw_os_error() == local.raw_os_error(),
-            _ => false,
-        };
-        if is_same {
+    }
+
+    fn open(&mut self, mount: usize) {
+        let path = PATHS[self.driver.random.below(PATHS.len() as u64) as usize];
+        let opened = self.driver.try_on_both(mount, |root| {
+            OpenOptions::new().read(true).write(true).open(root.join(path))
+        });
+        match (opened.here, opened.local) {
+            (Ok(here), Ok(local)) => self.files.push(OpenFile {
+                mount,
+                path,
+                handles: Twins { here, local },
+                is_stale: false,
+            }),
+            (here, local) => {
+                let results = Twins {
+                    here: here.map(|_| Vec::new()),
+                    local: local.map(|_| Vec::new()),
+                };
+                self.compare((mount, "open", path), results);
+            }
+        }
+    }
+
+    fn write_or_close(&mut self) {
+        let random = &mut self.driver.random;
+        let index = random.below(self.files.len() as u64) as usize;
+        if random.below(3) == 0 {
+            let file = self.files.swap_remove(index);
+            posix::close(file.handles.here).expect("close");
             return;
         }
-        let differs_at = match (&here, &local) {
-            (Ok(here), Ok(local)) => here.iter().zip(local).position(|(here, local)| here != local),
-            _ => None,
-        };
-        let calls = Vec::from_iter(self.lines.iter().cloned()).join("\n");
-        panic!(
-            "on the mount: {}; differs at {differs_at:?}\n{calls}",
-            told(&here)
-        );
+        let offset = random.below(100_000);
+        let bytes = random.bytes(3000);
+        let file = &self.files[index];
+        let results = file.handles.try_on_both(|handle| {
+            handle.write_all_at(&bytes, offset)?;
+            handle.sync_all().map(|()| Vec::new())
+        });
+        let mount = file.mount;
+        let inode = file.local_inode();
+        self.compare((mount, "write to the open", file.path, offset), results);
+        self.note_write(mount, inode);
+    }
+
+    fn read(&mut self) {
+        let file = &self.files[self.driver.random.below(self.files.len() as u64) as usize];
+        let results = file.handles.try_on_both(|handle| {
+            // Query the size first. The kernel requests it, but a writable descriptor learns it only with the
+            // next call.
+            let mut bytes = vec![0; handle.metadata()?.len() as usize];
+            handle.read_exact_at(&mut bytes, 0)?;
+            if file.is_stale {
+                bytes.fill(0);
+            }
+            Ok(bytes)
+        });
+        self.compare((file.mount, "read the open", file.path), results);
+    }
+
+    fn call_by_path(&mut self, mount: usize) {
+        let call = call(&mut self.driver.random);
+        let results = self.driver.try_on_both(mount, |root| answer(root, &call));
+        self.compare((mount, &call), results);
+        if let Call::Write { at, .. }
+        | Call::Append { at, .. }
+        | Call::Truncate { at, .. }
+        | Call::Allocate { at, .. }
+        | Call::Copy { to: at, .. } = call
+            && let Ok(written) = fs::metadata(self.driver.local.join(at))
+        {
+            self.note_write(mount, written.ino());
+        }
+    }
+
+    /// Notes that `mount` has written to the local file `inode`.
+    fn note_write(&mut self, mount: usize, inode: u64) {
+        for file in &mut self.files {
+            file.is_stale |= file.mount != mount && file.local_inode() == inode;
+        }
     }
 }
 
 #[test]
 fn p5_two_mounts_agree_through_leader_kills() {
     let sandbox = Sandbox::light("like-local");
-    let mut random = Random::announced();
     let cluster = Cluster::start_for_faults(&sandbox);
     let mounts = [
         cluster.mount(),
         cluster.mount_with(MountOptions::options("durability=fsync")),
     ];
-    let local = sandbox.small_disk("local", 256);
-    fs::create_dir(&local).expect("mkdir");
-    let mut held: Vec<Held> = Vec::new();
-    let mut trace = Trace::default();
+    let mut judge = Judge {
+        driver: Driver::new(&sandbox, mounts),
+        files: Vec::new(),
+        step: 0,
+    };
     let mut killed = None;
     for step in 0..STEPS {
         if step % (STEPS / 4) == STEPS / 8 {
@@ -302,105 +368,16 @@ fn p5_two_mounts_agree_through_leader_kills() {
         } else if step % (STEPS / 4) == STEPS / 5 {
             cluster.start_node(killed.take().expect("a killed node"));
         }
-        trace.step = step;
-        let mount = random.below(2) as usize;
-        match random.below(10) {
-            0 if held.len() < HELD_MAX => {
-                let at = PATHS[random.below(PATHS.len() as u64) as usize];
-                let open = |root: &Path| OpenOptions::new().read(true).write(true).open(root.join(at));
-                let here = open(mounts[mount].directory());
-                let local = open(&local);
-                match (here, local) {
-                    (Ok(here), Ok(local)) => held.push(Held {
-                        mount,
-                        path: at,
-                        here,
-                        local,
-                        is_stale: false,
-                    }),
-                    (here, local) => trace.compare(
-                        (mount, "open", at),
-                        here.map(|_| Vec::new()),
-                        local.map(|_| Vec::new()),
-                    ),
-                }
-            }
-            1 if !held.is_empty() => {
-                let place = random.below(held.len() as u64) as usize;
-                if random.below(3) == 0 {
-                    let file = held.swap_remove(place);
-                    posix::close(file.here).expect("close");
-                    continue;
-                }
-                let Held {
-                    mount,
-                    path,
-                    here,
-                    local,
-                    ..
-                } = &held[place];
-                let offset = random.below(100_000);
-                let bytes = random.bytes(3000);
-                let write = |file: &File| -> io::Result<Vec<u8>> {
-                    file.write_all_at(&bytes, offset)?;
-                    file.sync_all().map(|()| Vec::new())
-                };
-                trace.compare(
-                    (mount, "write to the open", path, offset),
-                    write(here),
-                    write(local),
-                );
-                let mount = *mount;
-                let inode = local.metadata().expect("stat").ino();
-                held.iter_mut().for_each(|held| held.note_write(mount, inode));
-            }
-            2 if !held.is_empty() => {
-                let file = &held[random.below(held.len() as u64) as usize];
-                let read = |from: &File| {
-                    // Query the size first. The kernel requests it, but a writable descriptor learns it only
-                    // with the next call.
-                    let mut bytes = vec![0; from.metadata()?.len() as usize];
-                    from.read_exact_at(&mut bytes, 0)?;
-                    if file.is_stale {
-                        bytes.fill(0);
-                    }
-                    Ok(bytes)
-                };
-                let what = (file.mount, "read the open", file.path);
-                trace.compare(what, read(&file.here), read(&file.local));
-            }
-            _ => {
-                let call = call(&mut random);
-                let here = answer(mounts[mount].directory(), &call);
-                let there = answer(&local, &call);
-                trace.compare((mount, &call), here, there);
-                let written = match call {
-                    Call::Write { at, .. }
-                    | Call::Append { at, .. }
-                    | Call::Truncate { at, .. }
-                    | Call::Allocate { at, .. }
-                    | Call::Copy { to: at, .. } => fs::metadata(local.join(at)).ok(),
-                    _ => None,
-                };
-                if let Some(written) = written {
-                    held.iter_mut()
-                        .for_each(|held| held.note_write(mount, written.ino()));
-                }
-            }
-        }
+        judge.step = step;
+        judge.take_step();
     }
-    drop(held);
-    for mount in &mounts {
-        let compare = |left: &Path, right: PathBuf| {
-            quorumfs_tests::shell(&format!(
-                "diff -r --no-dereference '{}' '{}'",
-                left.display(),
-                right.display()
-            ))
-        };
-        compare(&local, mount.directory().to_path_buf());
+    judge.files.clear();
+    for mount in &judge.driver.mounts {
+        shell(&format!(
+            "diff -r --no-dereference '{}' '{}'",
+            judge.driver.local.display(),
+            mount.directory().display()
+        ));
     }
-    let [first, second] = mounts;
-    first.unmount();
-    second.unmount();
+    judge.driver.unmount();
 }
