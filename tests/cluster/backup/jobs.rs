@@ -341,26 +341,7 @@ fn bad_job_input_is_explained() {
     run(
         &sandbox,
         &cluster,
-        r#"quorumfs backup | grep 'no backup jobs'; quorumfs backup add vault >invitation
-        fails 'already exists' quorumfs backup add vault
-        fails 'letters, digits' quorumfs backup add ../x
-        fails 'with its unit' quorumfs backup add x --every 1
-        fails 'root of the filesystem' quorumfs backup add x --directory missing
-        fails 'no invitation' quorumfs backup init disk </dev/null
-        head -c 100 invitation | fails 'copy all of it' quorumfs backup init disk
-        fails 'paste the invitation' quorumfs backup init "$(cat invitation)"
-        fails 'disk is mounted' quorumfs backup init absent/disk <invitation
-        fails "no backup job 'vault'" quorumfs backup run vault
-        fails 'no backup job' quorumfs backup remove other
-        fails 'neither a backup job' quorumfs backup verify nowhere
-        fails 'cannot find' quorumfs backup init -- no-such-program <invitation
-        quorumfs backup init disk <invitation; quorumfs backup run vault
-        quorumfs backup add twin | fails "belongs to the job 'vault'" quorumfs backup init disk
-        echo one | quorumfs put - team/file; quorumfs backup add team --directory team | fails allow-mount quorumfs backup init -- true
-        echo corrupt >state/twin/job.json; quorumfs backup remove twin; test ! -e state/twin
-        fails 'must not contain' quorumfs backup restore disk --to ../x
-        fails 'is running' flock state/vault quorumfs backup run vault; flock state/vault quorumfs backup run vault --if-due
-        quorumfs backup remove vault --state elsewhere; fails 'does not know the job' quorumfs backup run vault"#,
+        include_str!("jobs/bad_job_input_is_explained.sh"),
     );
 }
 
@@ -371,18 +352,7 @@ fn deletion_spares_first_generation() {
     run(
         &sandbox,
         &cluster,
-        r#"head -c 1M /dev/urandom >data; quorumfs put data large; echo one | quorumfs put - small
-        set_up vault disk >said; grep '30 generations, plus 8 weekly, plus 12 monthly' said
-        quorumfs backup init --job vault --keep 1 --keep-monthly 2 --no-timer; quorumfs backup run vault; first=$(ls -d disk/2*)
-        quorumfs rm large; echo two | quorumfs put - small; quorumfs backup run vault | grep '1 changed, 1 disappeared'
-        quorumfs backup run vault; test -e $first/files/large
-        quorumfs backup restore disk --generation ${first#disk/} --overwrite
-        quorumfs --json backup run vault | grep -E '"received_bytes":[0-9]{1,4}[,}]'
-        for file in large small; do test disk/latest/files/$file -ef $first/files/$file; done
-        quorumfs backup prune vault --keep 1 --dry-run | grep ${first#disk/}
-        fails 'is reading it' flock -s $first quorumfs backup prune vault --keep 1
-        fails newest quorumfs backup prune vault --generation $(readlink disk/latest)
-        quorumfs backup prune vault --keep 1; test $(ls -d disk/2* | wc -l) = 1"#,
+        include_str!("jobs/deletion_spares_first_generation.sh"),
     );
 }
 

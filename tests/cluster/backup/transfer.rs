@@ -10,22 +10,12 @@ use quorumfs_tests::{Cluster, Random, Sandbox, shell};
 
 use crate::setup::machines::{installed, run};
 
-/// `same A B` compares two trees, and `received_below BYTES` runs the job `vault` and checks its traffic.
-const HELPERS: &str = r#"
-same() { differences=$(rsync -naciHAX --modify-window=-1 --delete "$1/" "$2/"); test -z "$differences" || { echo "$2: $differences" >&2; exit 1; }; }
-edit() { echo $3 | dd of=$1 bs=1 seek=$2 conv=notrunc status=none; }
-flip() { touch -r $1 time; dd if=$1 bs=1 count=1 status=none | LC_ALL=C tr '\000-\377' '\001-\377\000' | dd of=$1 conv=notrunc status=none; touch -r time $1; }
-set_up() { quorumfs backup add vault | quorumfs backup init "$@" --no-timer; }
-received_below() {
-    quorumfs --json backup run vault >outcome; bytes=$(sed 's/.*"received_bytes":\([0-9]*\).*/\1/' outcome)
-    test $bytes -lt $1 || { echo "received $bytes bytes" >&2; exit 1; }
-}
-export QUORUMFS_BACKUP_STATE="$PWD/state""#;
+const HELPERS: &str = include_str!("transfer/helpers.sh");
 
 /// Runs `script` in the sandbox.
 #[track_caller]
 fn script(sandbox: &Sandbox, cluster: &Cluster<'_>, script: &str) -> String {
-    shell(&cluster.script_in(sandbox.folder(), &format!("exec 2>&1{HELPERS}\n{script}")))
+    shell(&cluster.script_in(sandbox.folder(), &format!("exec 2>&1\n{HELPERS}\n{script}")))
 }
 
 /// Returns a script that changes the working directory at random. New data is put into `home`.
@@ -265,28 +255,10 @@ fn second_cluster_is_a_durable_destination() {
 
 #[test]
 fn side_file_restores_privileged_metadata() {
-    let sandbox = Sandbox::light("backup-side-file");
-    let cluster = Cluster::builder(&sandbox).nodes(1).start();
-    let mount = cluster.mount();
-    let text = format!(
-        r#"m={}; mkdir -p $m/data/closed; (cd $m/data; seq 99 >closed/file; ln closed/file twin; mknod null c 1 3; ln -s twin link
-            chown -h 5:6 twin link; chmod 4000 twin; chmod 0 closed; setfattr -n trusted.a -v b twin; setfattr -n user.large -v $(seq -s- 3000) twin)
-        quorumfs quota set data --inodes 99; mkdir $m/data/cache; quorumfs snapshot exclude data/cache
-        mkdir -m 777 home; cp $(command -v quorumfs) home/
-        as_user() {{ QUORUMFS_BACKUP_STATE=$PWD/home/state setpriv --reuid 7 --regid 7 --clear-groups home/quorumfs "$@"; }}
-        quorumfs backup add vault | as_user backup init home/vault --no-timer --keep 1
-        as_user backup run vault; echo new >$m/data/closed/new; as_user backup run vault; as_user backup verify vault
-        test -z "$(find home/vault -perm -4000)"
-        quorumfs backup restore home/vault --only data --to copy; same $m/data $m/copy
-        quorumfs quota get copy | grep 'of 99'; quorumfs snapshot exclusions | grep /copy/cache
-        echo mine >$m/copy/closed/new; fails overwrite quorumfs backup restore home/vault $m/copy --only data; grep mine $m/copy/closed/new
-        quorumfs backup restore home/vault $m/copy --only data --overwrite; same $m/data $m/copy
-        flip home/vault/latest/files/data/closed/new; fails corrupt quorumfs backup restore home/vault $m/third --only data
-        as_user backup verify vault && exit 1; as_user backup run vault
-        quorumfs backup restore home/vault $m/third --only data --overwrite --generation $(readlink home/vault/latest); same $m/data $m/third"#,
-        mount.directory().display()
+    on_mount(
+        "backup-side-file",
+        include_str!("transfer/side_file_restores_privileged_metadata.sh"),
     );
-    script(&sandbox, &cluster, &text);
 }
 
 /// Runs `text` with a cluster of one node that is mounted at `$m`.
@@ -306,12 +278,7 @@ pub(super) fn on_mount(name: &str, text: &str) -> String {
 fn generations_follow_metadata() {
     on_mount(
         "backup-metadata",
-        r#"echo text >$m/file; ln $m/file $m/twin; setfattr -n security.NTACL -v a $m/file; set_up vault; quorumfs backup run vault
-        setfattr -x security.NTACL $m/file; quorumfs backup run vault; same $m vault/latest/files
-        mkdir links; python3 -c "import os; [os.link('vault/latest/files/file', f'links/{n}') for n in range(32000)]"
-        quorumfs backup run vault; same $m vault/latest/files; test ! vault/latest/files/file -ef links/0
-        quorumfs snapshot send $(quorumfs snapshot create one) --to plain; chmod 777 plain/files/file
-        for run in $(seq 30); do quorumfs snapshot send one --to plain; done; same $m plain/files"#,
+        include_str!("transfer/generations_follow_metadata.sh"),
     );
 }
 
@@ -319,16 +286,7 @@ fn generations_follow_metadata() {
 fn limits_of_ext4_stop_nothing() {
     let said = on_mount(
         "backup-ext4",
-        r#"truncate -s 16M image; mkfs.ext4 -q -b 4096 image; mkdir disk; mount -o loop image disk
-        echo text >$m/file; ln $m/file $m/twin; setfattr -n user.large -v $(seq -s- 3000) $m/file
-        set_up disk/vault --keep 2; quorumfs backup run vault; first=$(realpath disk/vault/latest)
-        truncate -s 20T $m/huge; fails 'huge.*too large' quorumfs backup run vault; rm $m/huge
-        test disk/vault/latest/files/file -ef $first/files/file
-        chattr +i $first/manifest; fails removing quorumfs backup run vault
-        echo new >$m/new; fails removing quorumfs backup run vault; grep new disk/vault/latest/files/new
-        chattr -i disk/vault/.removing/manifest; rm -r disk/vault $m/file $m/twin
-        quorumfs snapshot send $(quorumfs snapshot create one) --to plain; mount --bind disk plain/files
-        quorumfs snapshot send one --to plain; test -d plain/files/lost+found; umount plain/files disk"#,
+        include_str!("transfer/limits_of_ext4_stop_nothing.sh"),
     );
     assert_eq!(said.matches("cannot store all metadata").count(), 1, "{said}");
 }
@@ -337,14 +295,7 @@ fn limits_of_ext4_stop_nothing() {
 fn long_paths_are_backed_up() {
     on_mount(
         "backup-long",
-        r#"deep() { python3 -c "import os; os.chdir('$1'); [(os.makedirs('d' * 200, exist_ok=True), os.chdir('d' * 200)) for _ in range(25)]; $2"; }
-        has() { deep $1 "assert os.listdir() == ['$2'] and open('$2').read() == 'text'"; }
-        deep $m "open('old', 'w').write('text')"; set_up vault --keep 1; quorumfs backup run vault; has vault/latest/files old
-        quorumfs snapshot send $(quorumfs snapshot create one) --to plain; first=$(realpath vault/latest)
-        deep $m "os.rename('old', 'new')"; quorumfs backup run vault; quorumfs backup verify vault
-        has vault/latest/files new; test ! -e $first; test ! -e vault/.removing
-        quorumfs snapshot send $(quorumfs snapshot create two) --to plain; has plain/files new
-        rm -r $m/d*; quorumfs snapshot send $(quorumfs snapshot create three) --to plain; rmdir plain/files"#,
+        include_str!("transfer/long_paths_are_backed_up.sh"),
     );
 }
 
@@ -352,13 +303,7 @@ fn long_paths_are_backed_up() {
 fn ntfs_skips_only_rejected_names() {
     on_mount(
         "backup-ntfs",
-        r#"truncate -s 16M image; mkntfs -FQq image; mkdir disk; ntfs-3g image disk; trap 'umount -l disk' EXIT
-        echo text >$m/file; ln $m/file $m/twin; ln -s file $m/link; set_up disk/vault --keep 2
-        for night in 1 2 3; do echo $night >$m/night; quorumfs backup run vault; done
-        test $(ls disk/vault | grep -c Z$) = 2; quorumfs backup verify vault; diff -r $m disk/vault/latest/files
-        bad=$(printf '\377'); mkdir -p $m/$bad/inner; touch $m/$bad/inner/file $m/file$bad; echo 4 >$m/night
-        fails rejects quorumfs backup run vault; grep -E '"skipped": ?2' disk/vault/latest/snapshot.json
-        grep 4 disk/vault/latest/files/night; rm -r $m/$bad $m/file$bad; quorumfs backup run vault"#,
+        include_str!("transfer/ntfs_skips_only_rejected_names.sh"),
     );
 }
 
@@ -379,13 +324,7 @@ fn colliding_name_replaces_nothing() {
 fn sshfs_changes_no_earlier_generation() {
     on_mount(
         "backup-sshfs",
-        r#"printf '#!/bin/sh\nexec /usr/lib/openssh/sftp-server' >serve; chmod +x serve; mkdir disk far
-        sshfs -o ssh_command=$PWD/serve localhost:$PWD/far disk; trap 'umount -l disk' EXIT
-        touch -d @1000 outside; ln -s $PWD/outside $m/link; ln -s absent $m/dangling
-        echo text >$m/file; chmod 644 $m/file; set_up disk/vault --keep 2; quorumfs backup run vault; first=$(realpath far/vault/latest)
-        chmod 600 $m/file; quorumfs backup run vault; test $(stat -c %a $first/files/file) = 644
-        second=$(realpath far/vault/latest); quorumfs backup run vault; test far/vault/latest/files/file -ef $second/files/file
-        test ! -e $first; quorumfs backup verify vault; test $(stat -c %Y outside) = 1000"#,
+        include_str!("transfer/sshfs_changes_no_earlier_generation.sh"),
     );
 }
 
@@ -393,12 +332,7 @@ fn sshfs_changes_no_earlier_generation() {
 fn adopted_backup_resumes_and_stays_unchanged() {
     on_mount(
         "backup-adopted",
-        "quorumfs snapshot send $(quorumfs snapshot create one) --to vault; head -c 3M /dev/urandom >$m/file
-        quorumfs snapshot send $(quorumfs snapshot create two) --to vault --limit-rate 1MB &
-        until find vault -type f -size +1500k 2>/dev/null | grep -q .; do kill -0 $!; sleep 0.02; done; kill -9 $!; wait
-        set_up vault; adopted=$(realpath vault/latest); fails generation quorumfs snapshot send two --to vault/latest
-        received_below 2000000; same $m vault/latest/files; test ! -e vault/.quorumfs-staging
-        fails inside quorumfs backup restore vault $adopted/files/new/copy; test -z \"$(ls $adopted/files)\"",
+        include_str!("transfer/adopted_backup_resumes_and_stays_unchanged.sh"),
     );
 }
 
@@ -418,15 +352,7 @@ fn restore_adds_no_old_log_beside_a_newer_file() {
 fn restore_destroys_nothing() {
     on_mount(
         "backup-careful-restore",
-        "echo good >$m/file; echo text >$m/name; mkdir $m/team; echo text >$m/team/file; set_up vault; quorumfs backup run vault
-        quorumfs backup restore vault copy; chmod 750 copy/team; quorumfs backup restore vault copy; test $(stat -c %a copy/team) = 750
-        chmod 700 copy/team; quorumfs backup restore vault copy; test $(stat -c %a copy/team) = 700
-        echo secret >copy/team/new; fails 'not from the backup' quorumfs backup restore vault copy --overwrite; test $(stat -c %a copy/team) = 700
-        rm copy/team/new; quorumfs backup restore vault copy --overwrite; same $m copy
-        rm copy/name; mkdir copy/name; echo mine >copy/name/file
-        fails 'directory with entries' quorumfs backup restore vault copy --overwrite; grep mine copy/name/file; rm copy/name/file
-        flip vault/latest/files/file; quorumfs backup restore vault copy --overwrite; same $m copy
-        echo newer >copy/file; fails corrupt quorumfs backup restore vault copy --overwrite; grep newer copy/file",
+        include_str!("transfer/restore_destroys_nothing.sh"),
     );
 }
 
@@ -498,18 +424,7 @@ fn copy_names_its_closed_parent() {
 fn unfinished_restore_keeps_its_generation() {
     on_mount(
         "backup-restore-unfinished",
-        "mkdir $m/team $m/other; echo one >$m/team/one; echo two >$m/team/two; set_up vault; quorumfs backup run vault
-        quorumfs backup init --job vault --keep 1 --no-timer; first=$(readlink vault/latest); rm -r $m/team
-        mv vault/$first/files/team/two two; fails abandon quorumfs backup restore vault --only team; mv two vault/$first/files/team
-        quorumfs --json status | grep restore_unfinished
-        quorumfs backup run vault; quorumfs backup run vault; quorumfs backup list vault | grep '/team half restored'
-        fails 'restore of /team was unfinished' quorumfs backup restore vault all; quorumfs backup restore vault part --only other
-        quorumfs backup restore vault copy --only team; grep two copy/two
-        quorumfs backup restore vault --only team; grep two $m/team/two; test -z \"$(quorumfs status | grep abandon)\"
-        rm -r $m/team; quorumfs backup init --job vault --keep 9 --no-timer; quorumfs backup run vault
-        fails \"add --generation $first\" quorumfs backup restore vault --only team
-        rm vault/$first/files/team/two; fails abandon quorumfs backup restore vault --only team --generation $first
-        quorumfs backup restore --abandon --to /team; fails 'no such' quorumfs backup restore vault --only team --abandon",
+        include_str!("transfer/unfinished_restore_keeps_its_generation.sh"),
     );
 }
 
@@ -530,14 +445,7 @@ fn half_restored_generation_finishes_no_restore() {
 fn local_restore_keeps_its_generation() {
     on_mount(
         "backup-restore-local-generation",
-        "echo one >$m/one; echo two >$m/two; set_up vault; quorumfs backup run vault; first=$(readlink vault/latest)
-        mv vault/$first/files/two two
-        for copy in copy late; do fails 'missing from the backup' quorumfs backup restore vault $copy; done
-        mv two vault/$first/files; rm $m/two; quorumfs backup run vault
-        quorumfs backup restore vault copy/; grep two copy/two
-        rm copy/two; quorumfs backup restore vault copy; test ! -e copy/two
-        quorumfs backup prune vault --generation $first; fails \"began with the generation $first\" quorumfs backup restore vault late
-        quorumfs backup restore vault late --generation $(readlink vault/latest); quorumfs backup restore vault late",
+        include_str!("transfer/local_restore_keeps_its_generation.sh"),
     );
 }
 
@@ -568,17 +476,7 @@ fn webdav_lock_protects_only_its_file() {
 fn no_restore_replaces_a_file_in_use() {
     on_mount(
         "backup-restore-in-use",
-        "mkdir $m/app; echo old >$m/app/db; echo old >$m/app/other; set_up vault; quorumfs backup run vault; quorumfs snapshot create old
-        echo new >$m/app/db; echo new >$m/app/other; mkdir $m/app/logs; echo new >$m/app/logs/log
-        for file in db logs/log; do
-            for restore in 'restore app --at old' 'backup restore vault --overwrite --delete'; do
-                fails \"$m has '/app/$file' locked\" quorumfs $restore 9>>$m/app/$file
-                fails \"/app/$file' locked\" flock -s $m/app/$file quorumfs $restore
-            done
-        done
-        grep new $m/app/other; quorumfs restore app --at old 9<$m/app/db; grep old $m/app/db
-        quorumfs backup restore vault copy; echo new >copy/app/db
-        fails 'flock. has' flock -s copy/app/db quorumfs backup restore vault copy --overwrite; grep new copy/app/db",
+        include_str!("transfer/no_restore_replaces_a_file_in_use.sh"),
     );
 }
 

@@ -88,30 +88,8 @@ fn strictatime_records_every_read() {
 
 #[test]
 fn a_remount_switches_between_read_only_and_writable_and_commits_first() {
-    let script = r#"
-        scripts/cluster.sh up --nodes 1
-        fails 'not a QuorumFS mount' quorumfs-mount -o remount,ro $nodes /run/home
-        mount -t quorumfs -o ro,durability=fsync,fsname=named,restart=never $nodes $m
-        fails Read-only mkdir $m/directory
-        quorumfs-mount -o remount,nosuid,noexec,noatime $nodes $m
-        grep " $m fuse.quorumfs ro,nosuid,noexec,noatime," /proc/mounts
-        quorumfs-mount -o remount,exec,atime $nodes $m
-        grep " $m fuse.quorumfs ro,nosuid,relatime," /proc/mounts
-        mount -o remount,rw $m
-        mkdir $m/directory
-        exec 3>$m/open
-        fails 'open for writing' mount -o remount,ro $m
-        exec 3>&-
-        for n in $(seq 50); do echo $n >$m/directory/$n; done
-        pid=$(process)
-        echo last >$m/directory/last
-        mount -o remount,ro $m
-        fails Read-only touch $m
-        kill -9 $pid
-        fails 'process has died' mount -o remount,ro $m
-        [ "$(cat $sample/directory/last)" = last ]
-        [ "$(cat $sample/directory/* | wc -l)" = 51 ]
-    "#;
+    let script =
+        include_str!("mounting/a_remount_switches_between_read_only_and_writable_and_commits_first.sh");
     run_isolated("remount", script);
 }
 
@@ -136,38 +114,7 @@ fn ro_and_noatime_reach_the_filesystem() {
 
 #[test]
 fn an_ordinary_user_mounts_and_unmounts() {
-    let script = r#"
-        user scripts/cluster.sh up --nodes 1
-        user sh -c "echo hello >$sample/file"
-        fails 'another user' scripts/cluster.sh down
-        echo "$nodes $m quorumfs user,noauto 0 0" >/etc/fstab
-        user mount $m
-        grep "^$nodes $m fuse.quorumfs rw,nosuid,nodev,noexec" /proc/mounts
-        [ "$(user cat $m/file)" = hello ]
-        fails denied cat $m/file
-        quorumfs-mount -o remount,ro,suid,dev $nodes $m
-        grep " $m fuse.quorumfs ro,nosuid,nodev,noexec" /proc/mounts
-        fails 'in use' user sh -c "cd $m; umount $m"
-        user umount $m; gone $m
-        # Root can unmount it too, as at shutdown.
-        user mount $m; [ -z "$(umount $m 2>&1)" ]; gone $m
-        stopped() { ! process; }; await stopped
-        # A new mount replaces that of a killed process, and unmounts itself on SIGTERM.
-        user quorumfs-mount $nodes $m; kill -9 $(process); await stopped
-        user quorumfs-mount -o ro $nodes $m
-        fails Read-only user touch $m/file
-        kill $(process); await gone $m
-        fails 'write access' user quorumfs-mount $nodes /run/sbin
-        fails user_allow_other user quorumfs-mount -o allow_other $nodes $m
-        echo user_allow_other >/etc/fuse.conf
-        user quorumfs-mount -o allow_other $nodes $m
-        # A filesystem that is in use cannot be claimed.
-        chown 0 $m; user umount $m
-        user quorumfs-mount -o claim-root $nodes $m
-        [ "$(user stat -c %u $m)" = 0 ]; user umount $m
-        user scripts/cluster.sh down
-        [ ! -e $QUORUMFS_STATE ]
-    "#;
+    let script = include_str!("mounting/an_ordinary_user_mounts_and_unmounts.sh");
     run_isolated("unprivileged", script);
 }
 

@@ -18,7 +18,10 @@ pub struct Twins<T> {
 
 impl Twins<File> {
     pub fn try_on_both<T>(&self, call: impl Fn(&File) -> T) -> Twins<T> {
-        Twins { here: call(&self.here), local: call(&self.local) }
+        Twins {
+            here: call(&self.here),
+            local: call(&self.local),
+        }
     }
 
     /// Makes a change that must succeed through both handles.
@@ -45,16 +48,29 @@ pub fn difference_of(found: &[u8], expected: &[u8]) -> Option<String> {
     if found == expected {
         return None;
     }
-    let first = found.iter().zip(expected).position(|(found, expected)| found != expected);
-    Some(format!("{} instead of {}; first wrong byte: {first:?}", beginning(found), beginning(expected)))
+    let first = found
+        .iter()
+        .zip(expected)
+        .position(|(found, expected)| found != expected);
+    Some(format!(
+        "{} instead of {}; first wrong byte: {first:?}",
+        beginning(found),
+        beginning(expected)
+    ))
 }
 
 pub fn summary(result: &io::Result<Vec<u8>>) -> String {
-    result.as_ref().map_or_else(ToString::to_string, |bytes| beginning(bytes))
+    result
+        .as_ref()
+        .map_or_else(ToString::to_string, |bytes| beginning(bytes))
 }
 
 fn beginning(bytes: &[u8]) -> String {
-    format!("{} bytes {}", bytes.len(), bytes[..bytes.len().min(20)].escape_ascii())
+    format!(
+        "{} bytes {}",
+        bytes.len(),
+        bytes[..bytes.len().min(20)].escape_ascii()
+    )
 }
 
 pub struct Driver {
@@ -70,7 +86,12 @@ impl Driver {
     pub fn new(sandbox: &Sandbox, mounts: [Mount; 2]) -> Driver {
         let local = sandbox.small_disk("local", 256);
         fs::create_dir(&local).expect("mkdir");
-        Driver { mounts, local, random: Random::announced(), trace: Vec::new() }
+        Driver {
+            mounts,
+            local,
+            random: Random::announced(),
+            trace: Vec::new(),
+        }
     }
 
     pub fn any_mount(&mut self) -> usize {
@@ -79,7 +100,10 @@ impl Driver {
 
     /// Calls `call` with the root of `mount`, and then with that on tmpfs.
     pub fn try_on_both<T>(&self, mount: usize, call: impl Fn(&Path) -> T) -> Twins<T> {
-        Twins { here: call(self.mounts[mount].directory()), local: call(&self.local) }
+        Twins {
+            here: call(self.mounts[mount].directory()),
+            local: call(&self.local),
+        }
     }
 
     /// Makes a change that must succeed on `mount` and on tmpfs.
