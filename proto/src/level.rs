@@ -159,6 +159,8 @@ pub const GROWING_FILES: u32 = 42;
 /// Unlinked inodes can be freed before the rest of a removed tree is unlinked (`LogBody::FreeUnlinked`). A
 /// client's command frees so few rows itself that its flush fits the reserve of a full disk.
 pub const FULL_DISKS: u32 = 43;
+/// A token is one record (`LogBody::CreateCredential`, and layout 2 of `tokens` and `mount_tokens`).
+pub const CREDENTIALS: u32 = FULL_DISKS;
 /// The level of the previous release. A cluster serves nothing below it, and refuses the nodes that lack it.
 pub const OLDEST: u32 = GROWING_FILES;
 /// The highest level that this version supports.

@@ -50,6 +50,7 @@ pub mod settings;
 pub mod settings_text;
 pub mod snapshot;
 pub mod steady;
+pub mod token_role;
 pub mod upload_modes;
 
 pub use acl::{Acl, AclKind};

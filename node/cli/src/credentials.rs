@@ -47,7 +47,7 @@ impl Credential {
 pub fn creator(chain: &[CredentialView]) -> String {
     match chain.last() {
         None => "-".into(),
-        Some(CredentialView { kind, id, name }) => match kind.as_str() {
+        Some(CredentialView { kind, id, name, .. }) => match kind.as_str() {
             "token" => format!("token {name:?} ({id})"),
             "certificate" => format!("certificate {name:?} ({})", short_key(id)),
             "node" => format!("root on {name} (node {id})"),

@@ -13,7 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorumfs_metadata::people::People;
-use quorumfs_metadata::{ApplyResult, ClusterKey, Failure, LogBody, MountToken, TokenId, View};
+use quorumfs_metadata::{
+    ApplyResult, ClusterKey, Credential, Failure, LogBody, MountToken, TokenId, TokenReach, View,
+};
 use quorumfs_proto::{FsError, InodeNumber, Machine, Refusal, SessionId};
 use quorumfs_runtime::ToEnd;
 use tracing::warn;
@@ -33,9 +35,56 @@ pub const STOP_GRACE: [Duration; 2] = [Duration::from_secs(6), Duration::from_se
 /// The final result of a request, or the reason to send it again.
 pub type Decision = Result<Result<(), FsError>, Refusal>;
 
-/// Creates a token for `token.directory`. Only the leader can resolve that path, because a mount may have
-/// deferred the creation of the directory, so the root in `token.scope` is replaced.
-pub fn create_token(leader: Arc<LeaderCalls>, id: TokenId, mut token: MountToken) -> ToEnd<Decision> {
+/// Creates an API token or a mount token. The root of the latter is replaced by the inode of its directory.
+pub async fn create_credential(
+    leader: Arc<LeaderCalls>,
+    id: TokenId,
+    mut credential: Box<Credential>,
+) -> Decision {
+    let cluster_key = ClusterKey(rand::random());
+    let Some(token) = credential.mount_token() else {
+        return commit(
+            &leader,
+            LogBody::CreateCredential {
+                id,
+                credential,
+                cluster_key,
+            },
+        )
+        .await;
+    };
+    commit_with_root(leader, id, token, move |token| {
+        credential.reach = TokenReach::Mount {
+            root: token.scope.root,
+        };
+        LogBody::CreateCredential {
+            id,
+            credential,
+            cluster_key,
+        }
+    })
+    .await
+}
+
+/// Like [`create_credential`], for a mount token in the entry of 0.6.0.
+pub async fn create_token(leader: Arc<LeaderCalls>, id: TokenId, token: MountToken) -> Decision {
+    let cluster_key = ClusterKey(rand::random());
+    commit_with_root(leader, id, token, move |token| LogBody::CreateMountToken {
+        id,
+        token,
+        cluster_key,
+    })
+    .await
+}
+
+/// Resolves the directory of `token`, and commits the entry that `creation` makes of the result. Only the
+/// leader can resolve that path, because a mount may have deferred the creation of the directory.
+fn commit_with_root(
+    leader: Arc<LeaderCalls>,
+    id: TokenId,
+    mut token: MountToken,
+    creation: impl FnOnce(MountToken) -> LogBody + Send + 'static,
+) -> ToEnd<Decision> {
     // If the caller went away, write leases would be granted again while the command is still in flight.
     ToEnd::new(async move {
         let _all_needed = leader
@@ -72,16 +121,7 @@ pub fn create_token(leader: Arc<LeaderCalls>, id: TokenId, mut token: MountToken
                 return Ok(Err(error));
             }
         }
-        let cluster_key = ClusterKey(rand::random());
-        commit(
-            &leader,
-            LogBody::CreateMountToken {
-                id,
-                token,
-                cluster_key,
-            },
-        )
-        .await
+        commit(&leader, creation(token)).await
     })
 }
 

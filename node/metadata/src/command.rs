@@ -16,7 +16,9 @@ use quorumfs_proto::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::tokens::{ClusterKey, MountToken, Token, TokenId};
+use super::tokens::credential::Credential;
+use super::tokens::old_rows::Token;
+use super::tokens::{ClusterKey, MountToken, TokenId};
 use crate::backups::JobChange;
 use crate::identities::{Credentials, Identities, Provenance};
 use crate::machines::CredentialId;
@@ -69,6 +71,7 @@ impl LogCommand {
             | LogBody::CountForQuotas { .. }
             | LogBody::Snapshot(_)
             | LogBody::PruneHistory { .. }
+            | LogBody::CreateCredential { .. }
             | LogBody::CreateMountToken { .. }
             | LogBody::RemoveMountToken { .. }
             | LogBody::OpenScopedSession { .. }
@@ -500,6 +503,19 @@ pub enum LogBody {
         /// Maximum number of rows that this step frees.
         work_max: u32,
     },
+    /// Creates an API token or a mount token with all its facts, and gives it to its user. Repeating the entry
+    /// has no effect. Fails with [`FsError::Exists`] if the ID is in use, with [`FsError::NoSpace`] if there are
+    /// too many tokens or quotas, and like [`People::give_token`](crate::people::People::give_token). From
+    /// [`level::CREDENTIALS`] on, where it replaces the other entries that create tokens.
+    #[display("create token {:016x}", id.0)]
+    CreateCredential {
+        /// ID of the token.
+        id: TokenId,
+        /// The record. Its creation time is replaced by the time of the command.
+        credential: Box<Credential>,
+        /// A random key, which is stored if the cluster has none yet.
+        cluster_key: ClusterKey,
+    },
 }
 
 impl LogBody {
@@ -508,6 +524,7 @@ impl LogBody {
     pub fn level(&self) -> u32 {
         match self {
             LogBody::FreeUnlinked { .. } | LogBody::FreeFile { .. } => level::FULL_DISKS,
+            LogBody::CreateCredential { .. } => level::CREDENTIALS,
             LogBody::Call(_)
             | LogBody::OpenSession { .. }
             | LogBody::EndSession { .. }

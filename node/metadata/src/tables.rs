@@ -13,7 +13,9 @@ use quorumfs_proto::snapshot::Schedule;
 use quorumfs_proto::{ChunkId, InodeNumber, Lane, Name, SessionId, SymlinkTarget, XattrName};
 
 use super::command::SessionKey;
-use super::tokens::{Token, TokenId};
+use super::tokens::TokenId;
+use super::tokens::old_rows::Token;
+use super::tokens::tables::Stored;
 
 mod hidden;
 mod keys;
@@ -188,7 +190,7 @@ rows! {
     /// The quotas, by directory.
     Quotas(InodeNumber, QuotaRecord),
     /// The tokens of the REST interface.
-    Tokens(TokenId, Token),
+    Tokens(TokenId, Stored<Token>),
     /// Sessions, live and ended.
     Sessions(SessionId, SessionRecord),
     /// For each live session, the log index up to which it has stated which unlinked inodes it holds; see

@@ -7,14 +7,13 @@
 use std::collections::BTreeMap;
 
 use crate::tokens::links::Link;
-use crate::tokens::tables::{LimitedTokens, Links};
+use crate::tokens::tables::Links;
 use bytes::Bytes;
 use quorumfs_proto::limits::{DIRECTORY_REPLY_BYTES_MAX, EXTENTS_REPLY_MAX};
 use quorumfs_proto::lock::FileLocks;
 use quorumfs_proto::path_lock::LockedPath;
 use quorumfs_proto::permissions::{User, depends_on_acl};
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail, ExtentsPage, NAMES_ASKED_MAX};
-use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{Acl, AclKind};
 use quorumfs_proto::{
     Attributes, ChunkId, FileKind, FsError, InodeNumber, Name, Query, Reply, SessionId, SymlinkTarget,
@@ -26,12 +25,11 @@ use super::limits::level;
 use super::tables::{
     ChunkRecord, Chunks, DirentKey, DirentRecord, Dirents, HiddenRow, InodeRecord, LockSessions, Locks,
     OpenUntilToken, PathLocks, Pins, Position, Reclaimable, RowOf, Rows, SessionRecord, Sessions, Symlinks,
-    Tokens, Xattrs,
+    Xattrs,
 };
-use super::tokens::{Token, TokenId};
+use super::tokens::TokenId;
 use crate::store::overlay::{KeyRange, Layers};
 use crate::store::summary::{NamedChange, Summary};
-use crate::tokens::tables::{ContactKeys, TokenOwners};
 
 /// Entries of a directory in the order of their cookies, without attributes.
 type Entries<'a> = Box<dyn Iterator<Item = Result<DirectoryEntry, StorageFault>> + 'a>;
@@ -441,21 +439,6 @@ impl View {
         Ok(())
     }
 
-    /// Returns a token of the REST interface.
-    pub fn token(&self, id: TokenId) -> Result<Option<Token>, Failure> {
-        Ok(self.get::<Tokens>(&id)?)
-    }
-
-    /// Returns the owner of the entries that are created with a token of the REST interface, if it has one.
-    pub fn token_owner(&self, id: TokenId) -> Result<Option<Owner>, Failure> {
-        Ok(self.get::<TokenOwners>(&id)?)
-    }
-
-    /// Whether a token of the REST interface reaches only the top-level directories that are its own.
-    pub fn is_token_limited(&self, id: TokenId) -> Result<bool, Failure> {
-        Ok(self.contains::<LimitedTokens>(&id)?)
-    }
-
     /// Returns a share link of the token `issuer`.
     pub fn link(&self, issuer: TokenId, id: TokenId) -> Result<Option<Link>, Failure> {
         Ok(self.get::<Links>(&(issuer, id))?)
@@ -480,24 +463,11 @@ impl View {
         Ok(user.may(inode, acl.as_ref(), wanted))
     }
 
-    /// Returns the key with which the nodes prove their CAs to the holder of an API token or a backup job.
-    pub fn contact_key(&self, id: TokenId) -> Result<Option<quorumfs_proto::Sha256>, Failure> {
-        match self.backup_job(id) {
-            Some(job) => Ok(Some(job.contact_key)),
-            None => Ok(self.get::<ContactKeys>(&id)?),
-        }
-    }
-
     /// Whether the REST API needs no token, because the cluster predates tokens and none has been created
     /// yet.
     pub fn is_open_until_token(&self) -> Result<bool, Failure> {
         let is_from_then = (level::AUDITS..level::TOKENS).contains(&self.summary.feature_level);
         Ok(is_from_then || self.get::<OpenUntilToken>(&())?.is_some())
-    }
-
-    /// Returns all tokens of the REST interface.
-    pub fn tokens(&self) -> Result<Vec<(TokenId, Token)>, Failure> {
-        Ok(self.layers.all::<Tokens, _>()?)
     }
 
     /// Returns the number of inodes in use, including those without a name.

@@ -2,8 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use quorumfs_proto::token_role::TokenRole;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
+
+use crate::token_role::{self, RoleFields, decoded_with_role};
 
 /// The beginning of the text of a token, which is `qfs_ID_SECRET`.
 pub const TOKEN_PREFIX: &str = "qfs_";
@@ -25,10 +28,7 @@ pub enum Scope {
     Admin,
 }
 
-/// The name and the lifetime of the mount token that `backup restore` creates for itself. The leader revokes
-/// such a token when no mount uses it any more.
-pub const RESTORE_TOKEN_NAME: &str = "backup restore";
-/// See [`RESTORE_TOKEN_NAME`].
+/// The lifetime of the mount token that `backup restore` creates for itself.
 pub const RESTORE_TOKEN_DAYS: u32 = 30;
 
 /// The scope with which `/tokens` lists a share link.
@@ -66,14 +66,23 @@ pub struct TokenRequest {
     /// Also return the token's S3 keys. A mount token has none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub s3: bool,
+    /// What the token is for. By default, a name such as `volumes of NAME` gives the role that it had in 0.6.0.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        with = "token_role::in_request"
+    )]
+    #[schema(value_type = Option<RoleFields>)]
+    pub role: Option<TokenRole>,
 }
 
 impl TokenRequest {
-    /// Requests an administrator's token that never expires.
-    pub fn admin(name: String) -> TokenRequest {
+    /// Requests an API token in `role` that never expires, with the name that 0.6.0 knows for that role.
+    pub fn in_role(role: TokenRole, scope: Scope) -> TokenRequest {
         TokenRequest {
-            name,
-            scope: Scope::Admin,
+            name: role.token_name().unwrap_or_default(),
+            role: Some(role),
+            scope,
             directory: None,
             days: None,
             mount: false,
@@ -86,11 +95,16 @@ impl TokenRequest {
 
 /// A token, without its secret.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(remote = "Self")]
 pub struct TokenView {
     /// The token ID, in hexadecimal.
     pub id: String,
     /// A label that describes the token's purpose.
     pub name: String,
+    /// What it is for, and for which machine.
+    #[serde(with = "token_role::in_response")]
+    #[schema(value_type = RoleFields)]
+    pub role: TokenRole,
     /// `read`, `write` or `admin`; `backup` for a backup job, `link` for a share link, and `password` for a
     /// user's password.
     pub scope: String,
@@ -130,8 +144,19 @@ pub struct TokenView {
     pub created_by: Vec<CredentialView>,
 }
 
+decoded_with_role!(TokenView);
+
+impl TokenView {
+    /// Returns the name of the machine for which it was made. Unless its role has one, that is taken to be its
+    /// own name.
+    pub fn machine(&self) -> &str {
+        self.role.machine().unwrap_or(&self.name)
+    }
+}
+
 /// A credential with which a request was made. It may have been revoked since.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(remote = "Self")]
 pub struct CredentialView {
     /// `token`, `certificate`, `node` for a node's `admin-token`, or `anonymous`.
     pub kind: String,
@@ -139,7 +164,13 @@ pub struct CredentialView {
     pub id: String,
     /// The name of the token or of the certificate's holder, or the node's host.
     pub name: String,
+    /// What the token is for. Other credentials are general.
+    #[serde(with = "token_role::in_response")]
+    #[schema(value_type = RoleFields)]
+    pub role: TokenRole,
 }
+
+decoded_with_role!(CredentialView);
 
 /// A new token.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]

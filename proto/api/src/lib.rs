@@ -35,6 +35,7 @@ pub mod snapshots;
 pub mod statistics;
 pub mod status;
 pub mod time;
+pub mod token_role;
 pub mod tradeoffs;
 pub mod transfer;
 

@@ -5,10 +5,6 @@ use utoipa::ToSchema;
 
 use crate::access::CredentialView;
 
-/// Begins the name of a worker's own token.
-pub const WORKER_TOKEN: &str = "volumes of ";
-/// Begins the name of the token in a worker's long invitation.
-pub const WORKER_INVITATION: &str = "invitation for volumes of ";
 /// Begins the name of a volume's token, and is followed by the worker's host name.
 pub const VOLUME_TOKEN: &str = "volume on ";
 
@@ -102,9 +98,7 @@ pub fn is_same_host(one: &str, other: &str) -> bool {
 
 /// Returns the machine after which the token `name` is named.
 pub fn named_after(name: &str) -> &str {
-    let prefixes = [WORKER_TOKEN, WORKER_INVITATION, VOLUME_TOKEN];
-    let rest = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix));
-    rest.map_or(name, |rest| {
+    name.strip_prefix(VOLUME_TOKEN).map_or(name, |rest| {
         rest.split_once(" for ").map_or(rest, |(machine, _)| machine)
     })
 }

@@ -8,13 +8,13 @@ use quorumfs_local::output::say_aside;
 use quorumfs_local::progress::poll;
 use serde_json::{Value, json};
 
-use crate::http::{Node, decode};
+use crate::http::{Node, decode, has_error_code};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends `request` to `POST /tokens`, prints any warning, and returns the response once the token works.
 pub fn create(node: &Node, request: &TokenRequest) -> anyhow::Result<Value> {
-    let mut made = node.post("/tokens", request)?;
+    let mut made = send(node, request)?;
     let NewToken { warning, view, .. } = decode(&made)?;
     if let Some(warning) = warning {
         say_aside!("{warning}");
@@ -28,6 +28,21 @@ pub fn create(node: &Node, request: &TokenRequest) -> anyhow::Result<Value> {
         }
     }
     Ok(made)
+}
+
+/// Sends `request` to `POST /tokens`, and returns the response.
+pub fn send(node: &Node, request: &TokenRequest) -> anyhow::Result<Value> {
+    match node.post("/tokens", request) {
+        // A node of 0.6.0 rejects the field, and takes the role from the name.
+        Err(error) if request.role.is_some() && has_error_code(&error, "invalid_json") => {
+            let without_role = TokenRequest {
+                role: None,
+                ..request.clone()
+            };
+            node.post("/tokens", &without_role)
+        }
+        result => result,
+    }
 }
 
 /// Waits until the cluster lists the token with this ID as ready.

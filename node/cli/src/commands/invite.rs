@@ -351,6 +351,7 @@ fn mount(node: &Node, name: &str, wanted: &InviteArgs, mut form: Form) -> anyhow
         owner: wanted.owner.clone(),
         user: wanted.user.clone(),
         s3: false,
+        role: None,
     };
     let mut invite = || {
         let short = InvitationRequest {

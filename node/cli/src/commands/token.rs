@@ -172,6 +172,7 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
                 owner: owner.clone(),
                 user: user.clone(),
                 s3: s3.is_some(),
+                role: None,
             };
             let made = create(node, &wanted)?;
             if json {

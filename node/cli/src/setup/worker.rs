@@ -6,8 +6,8 @@
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
-use quorumfs_api::access::{NewToken, TokenRequest, TokenView};
-use quorumfs_api::machines::{MachineView, WORKER_INVITATION, WORKER_TOKEN, users_of};
+use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
+use quorumfs_api::machines::{MachineView, users_of};
 use quorumfs_api::membership::MembershipView;
 use quorumfs_api_client::{Identity, Node, decode, has_error_code, tokens};
 use quorumfs_client::enrollment::label_of;
@@ -17,6 +17,7 @@ use quorumfs_local::system::{self, systemctl};
 use quorumfs_local::updatedb;
 use quorumfs_proto::machine::Machine;
 use quorumfs_proto::name::is_plain;
+use quorumfs_proto::token_role::TokenRole;
 use quorumfs_runtime::invitation::Invitation;
 use quorumfs_runtime::this_machine;
 
@@ -39,21 +40,18 @@ pub fn invite(node: &Node, name: &str) -> anyhow::Result<String> {
         name: name.to_string(),
         certificates: node.ca_file.as_ref().map(system::read).transpose()?,
         addresses: members.into_iter().map(|member| member.http_address).collect(),
-        token: create_token(node, format!("{WORKER_INVITATION}{name}"), Some(1))?,
+        token: create_token(node, TokenRole::WorkerInvitation { name: name.into() }, Some(1))?,
     };
     string.encode()
 }
 
 /// Returns the unused long invitations of workers, each as its token and the worker's name.
 pub fn invitations(node: &Node) -> anyhow::Result<Vec<(TokenView, String)>> {
-    let named = |token: TokenView| {
-        let name = token.name.strip_prefix(WORKER_INVITATION)?.to_string();
-        Some((token, name))
-    };
-    Ok(node
-        .get::<Vec<TokenView>>("/tokens")?
+    let mut tokens: Vec<TokenView> = node.get("/tokens")?;
+    tokens.retain(|token| token.role.is_worker_invitation());
+    Ok(tokens
         .into_iter()
-        .filter_map(named)
+        .map(|token| (token.clone(), token.machine().to_string()))
         .collect())
 }
 
@@ -62,10 +60,10 @@ pub fn has_joined() -> bool {
     system::read(SETTINGS).is_ok_and(|settings| settings.contains(MARK))
 }
 
-fn create_token(node: &Node, name: String, days: Option<u32>) -> anyhow::Result<String> {
+fn create_token(node: &Node, role: TokenRole, days: Option<u32>) -> anyhow::Result<String> {
     let request = TokenRequest {
         days,
-        ..TokenRequest::admin(name)
+        ..TokenRequest::in_role(role, Scope::Admin)
     };
     Ok(decode::<NewToken>(&tokens::create(node, &request)?)?.token)
 }
@@ -85,7 +83,8 @@ pub fn join_long(invitation: &WorkerString) -> anyhow::Result<String> {
     let identity = |token| Identity::of_token(token, invitation.certificates.clone());
     let redeem = || {
         let node = connect(addresses, &identity(invitation.token.clone()))?;
-        match create_token(&node, format!("{WORKER_TOKEN}{}", invitation.name), None) {
+        let name = invitation.name.clone();
+        match create_token(&node, TokenRole::Worker { name }, None) {
             Err(error) if has_error_code(&error, "token_refused") => bail!(
                 "the invitation was used, was revoked or has expired; get a new one with `quorumfs invite NAME --volumes`"
             ),
@@ -123,9 +122,8 @@ fn rival(node: &Node, own: [&str; 2]) -> anyhow::Result<Option<TokenView>> {
     };
     let machines: Vec<MachineView> = node.get("/machines")?;
     let tokens: Vec<TokenView> = node.get("/tokens")?;
-    let is_worker = |token: &&TokenView| {
-        token.name.starts_with(WORKER_TOKEN) && !token.invited && !own.contains(&token.id.as_str())
-    };
+    let is_worker =
+        |token: &&TokenView| token.role.is_worker() && !token.invited && !own.contains(&token.id.as_str());
     Ok(tokens
         .iter()
         .filter(is_worker)
@@ -143,8 +141,8 @@ fn is_namesake(token: &TokenView, this: &Machine, machines: &[MachineView]) -> b
             .filter(is_other)
             .any(|user| user.hosts.contains(&this.host));
     }
-    // A worker that has not connected yet shows its host name only in the name of its token.
-    token.name.strip_prefix(WORKER_TOKEN) == Some(&this.host)
+    // A worker that has not connected yet shows its host name only in the role of its token.
+    token.machine() == this.host
 }
 
 /// Stores the addresses and credentials that `redeem` returns, unless the settings are from the invitation

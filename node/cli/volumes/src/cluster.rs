@@ -181,6 +181,7 @@ impl Cluster {
             owner: None,
             user: None,
             s3: false,
+            role: None,
         };
         decode(&tokens::create(&self.node, &wanted)?)
     }

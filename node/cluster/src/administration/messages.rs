@@ -10,7 +10,7 @@ use quorumfs_metadata::backups::JobChange;
 use quorumfs_metadata::backups::restores::Attempt;
 use quorumfs_metadata::identities::{Credentials, Identities, Provenance};
 use quorumfs_metadata::machines::CredentialId;
-use quorumfs_metadata::{LogBody, MountToken, Token, TokenId};
+use quorumfs_metadata::{Credential, LogBody, MountToken, Token, TokenId};
 use quorumfs_proto::layout::Slot;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{FsError, Machine, Name, Refusal, SessionId, Sha256};
@@ -73,11 +73,11 @@ pub enum AdminRequest {
     },
     /// Starts an audit, which compares the metadata of all nodes.
     BeginAudit,
-    /// Creates an API token, or revokes it with `None`.
+    /// Revokes an API token with `None`, or creates one as 0.6.0 does.
     SetToken(TokenId, Option<Token>),
     /// Creates an API token that has an owner.
     SetTokenWithOwner(TokenId, Token, Owner),
-    /// Creates a mount token, whose directory the leader resolves.
+    /// Creates a mount token as 0.6.0 does.
     CreateMountToken(TokenId, MountToken),
     /// Revokes a mount token.
     RevokeMountToken(TokenId),
@@ -119,6 +119,8 @@ pub enum AdminRequest {
     /// Commits a log entry that needs no other work from the leader. A new operation uses this variant, which
     /// replaces those that `previous_release.rs` translates.
     Commit(LogBody),
+    /// Creates an API token, or a mount token whose directory the leader resolves.
+    CreateCredential(TokenId, Box<Credential>),
 }
 
 impl AdminRequest {

@@ -14,19 +14,18 @@ use quorumfs_api::backups::{
 };
 use quorumfs_api::errors;
 use quorumfs_metadata::backups::{JOBS_MAX, Job, JobChange, JobSettings};
-use quorumfs_metadata::{MountToken, TokenId, View};
+use quorumfs_metadata::{Credential, TokenId, TokenReach, TokenScope, View};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::rest::list::no_directory;
-use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{FsError, InodeNumber, Name, Sha256};
 use ring::hmac;
 use utoipa_axum::routes;
 
 use super::leader::{call_leader, confirmed_view, key_and_view};
-use super::provenance::Creator;
-use super::{RequestBody, parts, refusal, tokens};
+use super::provenance::{self, Creator};
+use super::{RequestBody, parts, refusal, token_store, tokens};
 use quorumfs_node_shared::filesystem_id::filesystem_id;
 use quorumfs_node_shared::node::{Components, Node};
 use quorumfs_node_shared::token_text::{TokenText, parse_token_id};
@@ -163,7 +162,7 @@ async fn add(
             other => other.into(),
         }
         })?;
-    creator.record(&node, token.id).await?;
+    provenance::record(&node, token.id, &creator.0).await?;
     let added = NewBackupJob {
         token: token.to_string(),
         contact: contact(parts, &name).await?,
@@ -284,20 +283,14 @@ async fn allow_mount(node: &Node, id: TokenId, job: &Job) -> Result<(), ApiError
         directory,
         ..
     } = &job.settings;
-    let token = MountToken {
-        secret: *secret,
-        name: format!("backup {name}"),
+    let credential = Credential {
         directory: directory.clone(),
-        scope: Scope {
-            // The leader fills in the root.
+        reach: TokenReach::Mount {
             root: InodeNumber::ROOT,
-            is_read_only: true,
-            owner: None,
         },
-        created: job.created,
-        expires: None,
+        ..Credential::new(*secret, format!("backup {name}"), TokenScope::Read)
     };
-    if tokens::store_mount_token(node, id, &token).await? {
+    if token_store::store(node, id, &credential).await? {
         Ok(())
     } else {
         Err(ApiError::unavailable(

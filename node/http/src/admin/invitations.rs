@@ -9,10 +9,9 @@ use std::time::Duration;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
-use quorumfs_api::access::TokenRequest;
+use quorumfs_api::access::{Scope, TokenRequest};
 use quorumfs_api::errors;
 use quorumfs_api::identities::{InvitationRequest, InvitationView, InvitedNode, NewInvitation};
-use quorumfs_api::machines::WORKER_TOKEN;
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::TokenId;
 use quorumfs_metadata::identities::{Credentials, Identities, InvitationRecord, Seat};
@@ -23,12 +22,13 @@ use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_proto::Sha256;
 use quorumfs_proto::name::is_plain;
+use quorumfs_proto::token_role::TokenRole;
 use quorumfs_runtime::invitation::{Invitation, UserInvitation};
 use utoipa_axum::routes;
 
 use super::authority::{invalid, not_changed, with_tls};
 use super::leader::confirmed_view;
-use super::provenance::{Creator, creators};
+use super::provenance::{self, Creator, creators};
 use super::{RequestBody, Urls, parts, refusal, token_views, tokens};
 use quorumfs_node_shared::identities::{rules, store};
 use quorumfs_node_shared::node::Node;
@@ -44,16 +44,10 @@ const ALONE: &str = "invite the second node with `quorumfs invite` instead, whic
 
 fn view_of(context: &Context, id: TokenId, record: &InvitationRecord) -> Result<InvitationView, ApiError> {
     let view = context.view();
-    let token = match view.token(id).map_err(refusal)? {
-        Some(token) => Some(token_views::api_token_view(&view, id, &token).map_err(refusal)?),
-        None => token_views::mount_token_view(&view, id).map_err(refusal)?,
-    };
+    let token = token_views::stored_view(&view, id).map_err(refusal)?;
     let (kind, name) = match (&record.node, &token) {
         (Some(seat), _) => (if seat.is_witness { "witness" } else { "node" }, seat.host()),
-        (_, Some(token)) if !token.mount => (
-            "volumes",
-            token.name.strip_prefix(WORKER_TOKEN).unwrap_or_default(),
-        ),
+        (_, Some(token)) if !token.mount => ("volumes", token.machine()),
         _ => ("mount", token.as_ref().map_or("", |token| &token.name)),
     };
     let state = match record.redeemed_by {
@@ -148,7 +142,7 @@ async fn create(
             ..token
         }),
         (Some(_), Some(_)) => return Err(invalid(ONE_KIND)),
-        (None, Some(name)) => Some(TokenRequest::admin(format!("{WORKER_TOKEN}{name}"))),
+        (None, Some(name)) => Some(TokenRequest::in_role(TokenRole::Worker { name }, Scope::Admin)),
     };
     let (seat, wanted) = match (request.node, token) {
         (Some(guest), None) => {
@@ -179,7 +173,7 @@ async fn create(
             let secret = folder.map_or(text.common.secret, |name| text.of_folder(&name).secret);
             let own = TokenText::random();
             secrets.push((own.id, secret));
-            let created = tokens::create_token(&node, (&gateway, urls.clone()), own, token).await?;
+            let created = tokens::create_token(&node, &gateway, urls.clone(), own, token, &creator).await?;
             warning = created.warning.or(warning.take());
         }
         let created = context.stamps.now();
@@ -200,10 +194,10 @@ async fn create(
     let stored: Result<_, ApiError> = storing.await;
     for (id, _) in &secrets {
         match &stored {
-            Ok(_) => creator.record(&node, *id).await?,
+            Ok(_) if seat.is_some() => provenance::record(&node, *id, &creator.0).await?,
             // If this fails too, the token is listed, but nobody has its secret.
             Err(_) if seat.is_none() => drop(tokens::remove(&node, *id).await),
-            Err(_) => {}
+            _ => {}
         }
     }
     let (stored, (id, _)) = (stored?, secrets[0]);

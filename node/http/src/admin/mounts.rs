@@ -24,7 +24,7 @@ use quorumfs_proto::{FsError, MountOrigin, SessionId, Timestamp};
 use quorumfs_wire::MountContact;
 use utoipa_axum::routes;
 
-use super::token_views::mount_token_view;
+use super::token_views::stored_view;
 use super::{parts, refusal};
 
 /// The locked files of a mount are counted up to this number, to bound the cost of a listing.
@@ -100,7 +100,7 @@ fn describe(
     };
     // A client chooses its description, so a confined one must not be able to hide by posing as a node.
     let token = match view.session_token(session) {
-        Some(id) => match mount_token_view(view, id)? {
+        Some(id) => match stored_view(view, id)? {
             Some(token) => Some(token),
             // The token was revoked, and the session is about to end.
             None => return Ok(None),
@@ -152,7 +152,7 @@ fn describe_absent(view: &View, mount: &AbsentMount, now: Timestamp) -> Result<O
         Some(_) => MountState::Fenced,
         None => MountState::Absent,
     };
-    let token = match mount.token.map(|id| mount_token_view(view, id)).transpose()? {
+    let token = match mount.token.map(|id| stored_view(view, id)).transpose()? {
         Some(None) => return Ok(None),
         token => token.flatten(),
     };

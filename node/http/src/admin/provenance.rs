@@ -10,7 +10,7 @@ use axum::http::request::Parts;
 use quorumfs_api::access::CredentialView;
 use quorumfs_metadata::LogBody;
 use quorumfs_metadata::TokenId;
-use quorumfs_metadata::identities::{Credential, Provenance};
+use quorumfs_metadata::identities::{Ancestor, Provenance};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_cluster::replication::report::host_of;
 use quorumfs_node_gateway::files::error::ApiError;
@@ -36,17 +36,16 @@ impl FromRequestParts<Arc<Node>> for Creator {
         let view = parts(node)?.context.view();
         let shown = request.extensions.get::<Arc<ClientCertificate>>();
         let (Provenance(mut chain), own) = match (request.extensions.get::<Caller>(), shown) {
-            (Some(Caller::Token(id)), _) => {
-                let name = view.token(*id).map_err(refusal)?.map(|token| token.name);
-                let own = Credential::Token(*id, name.unwrap_or_default());
-                (view.provenance(*id).map_err(refusal)?, own)
-            }
+            (Some(Caller::Token(id)), _) => match view.token(*id).map_err(refusal)? {
+                Some(token) => (token.provenance.clone(), Ancestor::of_token(*id, &token)),
+                None => (Provenance::default(), Ancestor::Token(*id, String::new())),
+            },
             (Some(Caller::Certificate), Some(shown)) => {
                 let subject = Subject::of_der(&shown.certificate).unwrap_or_default();
                 let key = fingerprint(&subject.public_key);
                 let credentials = view.credentials();
                 let record = credentials.certificates.iter().find(|record| record.key == key);
-                let own = Credential::Certificate(key, subject.name.chars().take(64).collect());
+                let own = Ancestor::Certificate(key, subject.name.chars().take(64).collect());
                 (
                     record.map(|record| record.provenance.clone()).unwrap_or_default(),
                     own,
@@ -54,9 +53,9 @@ impl FromRequestParts<Arc<Node>> for Creator {
             }
             (Some(Caller::OwnToken), _) => (
                 Provenance::default(),
-                Credential::Node(node.own().id.slot, host_of(node.own())),
+                Ancestor::Node(node.own().id.slot, host_of(node.own())),
             ),
-            _ => (Provenance::default(), Credential::Anonymous),
+            _ => (Provenance::default(), Ancestor::Anonymous),
         };
         chain.truncate(CHAIN_MAX - 1);
         chain.push(own);
@@ -64,38 +63,38 @@ impl FromRequestParts<Arc<Node>> for Creator {
     }
 }
 
-impl Creator {
-    /// Records this as the creator of the token, invitation or backup job `id`.
-    pub(super) async fn record(&self, node: &Node, id: TokenId) -> Result<(), ApiError> {
-        let context = &parts(node)?.context;
-        call_leader(
-            node,
-            AdminRequest::Commit(LogBody::SetProvenance {
-                id,
-                provenance: self.0.clone(),
-            }),
-        )
-        .await??;
-        // If this fails, this node only learns of the record a little later.
-        let _ = context.catch_up().await;
-        Ok(())
-    }
+/// Records the creators of a node's invitation, a backup job or a user's password. A new token has them in its
+/// record.
+pub(super) async fn record(node: &Node, id: TokenId, provenance: &Provenance) -> Result<(), ApiError> {
+    let provenance = provenance.clone();
+    call_leader(
+        node,
+        AdminRequest::Commit(LogBody::SetProvenance { id, provenance }),
+    )
+    .await??;
+    // If this fails, this node only learns of the record a little later.
+    let _ = parts(node)?.context.catch_up().await;
+    Ok(())
 }
 
 /// Describes the links of a chain.
 pub(super) fn creators(provenance: &Provenance) -> Vec<CredentialView> {
-    let describe = |credential: &Credential| {
-        let (kind, id, name) = match credential {
-            Credential::Token(id, name) => ("token", format!("{:016x}", id.0), name.as_str()),
-            Credential::Certificate(key, name) => ("certificate", hex::encode(key), name.as_str()),
-            Credential::Node(slot, host) => ("node", slot.to_string(), host.as_str()),
-            Credential::Anonymous => ("anonymous", String::new(), ""),
-        };
-        CredentialView {
-            kind: kind.into(),
-            id,
-            name: name.into(),
-        }
-    };
     provenance.0.iter().map(describe).collect()
+}
+
+fn describe(ancestor: &Ancestor) -> CredentialView {
+    let (kind, id, name) = match ancestor {
+        Ancestor::Token(id, name) | Ancestor::TokenInRole(id, name, _) => {
+            ("token", format!("{:016x}", id.0), name.as_str())
+        }
+        Ancestor::Certificate(key, name) => ("certificate", hex::encode(key), name.as_str()),
+        Ancestor::Node(slot, host) => ("node", slot.to_string(), host.as_str()),
+        Ancestor::Anonymous => ("anonymous", String::new(), ""),
+    };
+    CredentialView {
+        kind: kind.into(),
+        id,
+        name: name.into(),
+        role: ancestor.role(),
+    }
 }

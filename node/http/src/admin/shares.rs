@@ -17,23 +17,21 @@ use axum::{Extension, Json};
 use quorumfs_api::access::{NewShare, ShareRequest};
 use quorumfs_api::errors;
 use quorumfs_api::time::rfc3339;
-use quorumfs_metadata::{Link, LogBody, Token, TokenId, TokenScope, View};
+use quorumfs_metadata::{Credential, Link, LogBody, TokenId, TokenScope, View};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body_or_none;
 use quorumfs_node_gateway::files::{Gateway, Rights, names_of};
 use quorumfs_node_gateway::rest::share::{Share, ShareKind};
 use quorumfs_node_shared::node::Node;
+use quorumfs_proto::token_role::TokenRole;
 use quorumfs_proto::{FsError, Timestamp};
 use utoipa_axum::routes;
 
-use super::{RequestBody, Urls, parts, refusal, tokens};
+use super::{RequestBody, Urls, parts, refusal, token_store, tokens};
 use crate::authorization::derived::{NO_SECRET, NOBODY, share_signature};
 use crate::authorization::{Authorizer, Caller};
 use quorumfs_node_shared::token_text::TokenText;
-
-/// The name of the token to which links belong that were made without one.
-pub(super) const COMMON_TOKEN: &str = "share links";
 
 const SECONDS_DEFAULT: u64 = 7 * 86_400;
 const SECONDS_MAX: u64 = tokens::DAYS_MAX as u64 * 86_400;
@@ -157,7 +155,7 @@ async fn create(
 
 /// Returns the token that issues the links of `caller`. Callers without a stored token use a common one,
 /// which nobody can present.
-async fn issuer_for(node: &Node, view: View, caller: Caller) -> Result<(TokenId, Token), ApiError> {
+async fn issuer_for(node: &Node, view: View, caller: Caller) -> Result<(TokenId, Credential), ApiError> {
     if let Caller::Token(id) = caller {
         let revoked = || ErrorCode::TokenRefused.because("the token was revoked");
         return Ok((id, view.token(id).map_err(refusal)?.ok_or_else(revoked)?));
@@ -170,14 +168,12 @@ async fn issuer_for(node: &Node, view: View, caller: Caller) -> Result<(TokenId,
     // A new ID keeps the links of a revoked predecessor invalid. If two requests race, each creates a token,
     // and both work.
     let id = TokenText::random().id;
-    let token = Token {
-        secret: NO_SECRET,
-        name: COMMON_TOKEN.to_string(),
-        scope: TokenScope::Read,
-        directory: Vec::new(),
-        created: SystemTime::now().into(),
-        expires: None,
+    let role = TokenRole::ShareLinks;
+    let name = role.token_name().unwrap_or_default();
+    let token = Credential {
+        role,
+        ..Credential::new(NO_SECRET, name, TokenScope::Read)
     };
-    tokens::set(node, id, Some(&token)).await?;
+    token_store::store(node, id, &token).await?;
     Ok((id, token))
 }

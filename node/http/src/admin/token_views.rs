@@ -4,130 +4,98 @@ use std::time::SystemTime;
 
 use quorumfs_api::access::{LINK_SCOPE, PASSWORD_SCOPE, TokenView};
 use quorumfs_api::time::rfc3339;
+use quorumfs_metadata::backups::Job;
 use quorumfs_metadata::machines::CredentialId;
-use quorumfs_metadata::people::{Holding, People};
-use quorumfs_metadata::{Failure, Link, MountToken, Token, TokenId, TokenScope, View};
+use quorumfs_metadata::people::People;
+use quorumfs_metadata::{Credential, Failure, Link, TokenId, TokenReach, View};
 use quorumfs_node_gateway::files::path::{display, joined};
-use quorumfs_node_shared::token_text::parse_token_id;
 use quorumfs_proto::Timestamp;
-use quorumfs_proto::scope::Owner;
 
 use super::provenance::creators;
 use crate::authorization::accounts::has_link;
+use crate::authorization::derived::has_secret;
 use crate::authorization::scope_name;
 
 /// A share link, with its issuer and its ID.
 pub(super) type StoredLink = ((TokenId, TokenId), Link);
 
-pub(super) fn token_view(id: TokenId, token: &Token, owner: Option<Owner>) -> TokenView {
+/// Describes what the record of a token states.
+pub(super) fn token_view(people: &People, id: TokenId, token: &Credential) -> TokenView {
+    let mut users = people.users.iter();
+    let user =
+        (token.user.as_ref()).and_then(|holder| users.find(|(_, user)| user.account == holder.account));
     TokenView {
         id: format!("{:016x}", id.0),
         name: token.name.clone(),
+        role: token.role.clone(),
         scope: scope_name(token.scope).into(),
         directory: display(&joined(&token.directory)),
+        limited: token.reach == TokenReach::OwnDirectories,
         created: rfc3339(token.created),
         expires: token.expires.map(rfc3339),
-        owner: owner.map(|owner| owner.to_string()),
+        mount: token.is_for_mounts(),
+        owner: token.owner.map(|owner| owner.to_string()),
+        user: user.map(|(name, _)| name.clone()),
         ready: true,
+        has_contact_key: token.contact_key.is_some(),
         ..TokenView::default()
     }
 }
 
-/// Describes an API token.
-pub(super) fn api_token_view(view: &View, id: TokenId, token: &Token) -> Result<TokenView, Failure> {
-    Ok(TokenView {
-        invited: is_invited(view, id),
-        has_contact_key: view.contact_key(id)?.is_some(),
-        limited: view.is_token_limited(id)?,
-        user: user_of(&view.people(), id),
-        ..token_view(id, token, view.token_owner(id)?)
-    })
+/// Describes an API token or a mount token, if it exists. This may scan directories, so it blocks.
+pub(super) fn stored_view(view: &View, id: TokenId) -> Result<Option<TokenView>, Failure> {
+    let token = view.credential(id)?;
+    token.map(|token| present_view(view, id, &token)).transpose()
 }
 
-fn is_invited(view: &View, id: TokenId) -> bool {
-    (view.identities().invitations.get(&id)).is_some_and(|invitation| invitation.redeemed_by.is_none())
-}
-
-/// Describes a mount token, if it exists. This may scan directories, so it blocks.
-pub(super) fn mount_token_view(view: &View, id: TokenId) -> Result<Option<TokenView>, Failure> {
-    let Some(token) = view.mount_token(id) else {
-        return Ok(None);
-    };
-    let mut described = as_created(id, token, view.is_mount_token_ready(id));
-    described.invited = is_invited(view, id);
-    described.user = user_of(&view.people(), id);
-    match view.directory_path(token.scope.root, &token.directory)? {
-        Some(path) => described.directory = display(&joined(&path)),
-        None => described.missing = true,
+/// Like [`token_view`], with the state of the token's invitation and directory.
+fn present_view(view: &View, id: TokenId, token: &Credential) -> Result<TokenView, Failure> {
+    let mut described = token_view(&view.people(), id, token);
+    described.invited =
+        (view.identities().invitations.get(&id)).is_some_and(|invitation| invitation.redeemed_by.is_none());
+    if let TokenReach::Mount { root } = token.reach {
+        described.ready = view.is_mount_token_ready(id);
+        match view.directory_path(root, &token.directory)? {
+            Some(path) => described.directory = display(&joined(&path)),
+            None => described.missing = true,
+        }
     }
-    Ok(Some(described))
+    Ok(described)
 }
 
-pub(super) fn as_created(id: TokenId, token: &MountToken, ready: bool) -> TokenView {
-    let scope = if token.scope.is_read_only {
-        TokenScope::Read
-    } else {
-        TokenScope::Write
-    };
+fn job_view(id: TokenId, job: &Job) -> TokenView {
     TokenView {
         id: format!("{:016x}", id.0),
-        name: token.name.clone(),
-        scope: scope_name(scope).into(),
-        directory: display(&joined(&token.directory)),
-        created: rfc3339(token.created),
-        expires: token.expires.map(rfc3339),
-        mount: true,
-        owner: token.scope.owner.map(|owner| owner.to_string()),
-        ready,
+        name: job.settings.name.clone(),
+        scope: "backup".into(),
+        directory: display(&joined(&job.settings.directory)),
+        created: rfc3339(job.created),
+        ready: true,
+        has_contact_key: true,
         ..TokenView::default()
     }
 }
 
 /// Describes the tokens that somebody can present, oldest first.
 pub(super) fn all_tokens(view: &View) -> Result<Vec<TokenView>, Failure> {
-    let (mut tokens, people) = (Vec::new(), view.people());
-    for (id, token) in view.tokens()? {
-        if !matches!(
-            people.holder(id),
-            Some((.., Holding::Account | Holding::Links(..)))
-        ) {
-            tokens.push((token.created, api_token_view(view, id, &token)?));
+    let mut tokens = Vec::new();
+    for (id, token) in view.tokens()?.into_iter().chain(view.mount_credentials()?) {
+        if has_secret(&token) && view.backup_job(id).is_none() {
+            let mut described = present_view(view, id, &token)?;
+            described.created_by = creators(&token.provenance);
+            tokens.push((token.created, id, described));
         }
     }
     for (id, job) in view.backup_jobs() {
-        let token = Token {
-            secret: job.settings.secret,
-            name: job.settings.name.clone(),
-            scope: TokenScope::Read,
-            directory: job.settings.directory.clone(),
-            created: job.created,
-            expires: None,
-        };
-        let scope = "backup".into();
-        tokens.push((
-            job.created,
-            TokenView {
-                scope,
-                has_contact_key: true,
-                ..token_view(id, &token, None)
-            },
-        ));
+        let mut described = job_view(id, job);
+        described.created_by = creators(&view.provenance(id)?);
+        tokens.push((job.created, id, described));
     }
-    for (id, token) in view
-        .mount_tokens()
-        .into_iter()
-        .filter(|(id, _)| view.backup_job(*id).is_none())
-    {
-        tokens.extend(mount_token_view(view, id)?.map(|described| (token.created, described)));
+    for (_, id, token) in &mut tokens {
+        token.last_use = last_use(view, *id)?.map(rfc3339);
     }
-    for (_, token) in &mut tokens {
-        if let Some(id) = parse_token_id(&token.id) {
-            token.created_by = creators(&view.provenance(id)?);
-            token.last_use = last_use(view, id)?.map(rfc3339);
-        }
-    }
-    tokens.sort_by_key(|(created, _)| *created);
-    Ok(tokens.into_iter().map(|(_, token)| token).collect())
+    tokens.sort_by_key(|(created, ..)| *created);
+    Ok(tokens.into_iter().map(|(.., token)| token).collect())
 }
 
 /// Returns when a token was last presented over HTTP, or by a mount that connected.

@@ -17,18 +17,19 @@ use axum::{Extension, Json};
 use quorumfs_api::access::{NewToken, S3Credentials, Scope, TokenRequest, TokenView};
 use quorumfs_api::errors;
 use quorumfs_api::identities::ContactKeyRequest;
-use quorumfs_metadata::people::{Holding, People};
-use quorumfs_metadata::{ClusterKey, LogBody, MountToken, Token, TokenId, TokenScope, View};
-use quorumfs_node_gateway::rest::list::no_directory;
+use quorumfs_metadata::people::{Holder, Holding, People};
+use quorumfs_metadata::{ClusterKey, Credential, LogBody, TokenId, TokenReach, TokenScope, View};
 use quorumfs_node_gateway::s3::syntax::key::alias_of;
-use quorumfs_proto::scope::{self, Owner};
-use quorumfs_proto::{FsError, InodeNumber, Name, Sha256, Timestamp};
+use quorumfs_proto::scope::Owner;
+use quorumfs_proto::token_role::TokenRole;
+use quorumfs_proto::{InodeNumber, Name, Sha256, Timestamp};
 use quorumfs_runtime::mount_string::MountString;
 use utoipa_axum::routes;
 
 use super::leader::{call_leader, confirmed_view, key_and_view};
 use super::provenance::{Creator, creators};
-use super::token_views::{all_tokens, as_created, link_view, live_links, passwords, token_view};
+use super::token_store::{self, APPLY_TIMEOUT};
+use super::token_views::{all_tokens, link_view, live_links, passwords, token_view};
 use super::{RequestBody, Urls, blocking, parts, refusal};
 use crate::authorization::derived::{NO_SECRET, has_secret, s3_secret};
 use crate::authorization::{Authorizer, Caller, Person};
@@ -44,8 +45,6 @@ use quorumfs_node_shared::token_text::{TokenText, parse_token_id};
 const NAME_BYTES_MAX: usize = 100;
 /// The maximum validity period of a token: a century.
 pub(super) const DAYS_MAX: u32 = 36_525;
-/// How long to wait for this node to apply a change that the leader has acknowledged.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn routes() -> super::Routes {
     super::Routes::new()
@@ -159,49 +158,79 @@ async fn create(
                 .because("a user can create only API tokens of their own, and only with the password")
                 .hint("log in with your password, or ask an administrator"));
         }
-        // Programs find their tokens by name.
+        // A name can stand for a machine or state a role, which a user's choice must not.
         request.name = format!("{name}: {}", request.name);
     }
     let text = TokenText::random();
-    let id = text.id;
     // A browser does not send the fragment, so no proxy can log it.
     let login_url = format!("{}/browse/#token={text}", urls.for_links(&headers));
-    let mut created = create_token(&node, (&gateway, urls), text, request).await?;
+    let mut created = create_token(&node, &gateway, urls, text, request, &creator).await?;
     created.login_url = (!created.view.mount && !created.view.limited).then_some(login_url);
-    creator.record(&node, id).await?;
     if person.is_none() {
         created.view.created_by = creators(&creator.0);
     }
     Ok((StatusCode::CREATED, Json(created)))
 }
 
-/// Validates `request`, and creates an API token or a mount token with the ID and secret in `text`.
+/// Validates `request`, and creates an API token or a mount token with the ID and secret in `text`. Once the
+/// leader has stored it, the request must succeed, because only its response has the secret.
 pub(super) async fn create_token(
     node: &Node,
-    services: (&Gateway, Urls),
+    gateway: &Gateway,
+    urls: Urls,
     text: TokenText,
     mut request: TokenRequest,
+    creator: &Creator,
 ) -> Result<NewToken, ApiError> {
-    let Some(name) = request.user.clone() else {
-        return store_token(node, services, text, request).await;
+    let parts = parts(node)?;
+    let id = text.id;
+    let mut people = Arc::default();
+    let mut holder = None;
+    if let Some(name) = request.user.clone() {
+        people = confirmed_view(parts).await?.people();
+        holder = Some(fit_to_user(&people, &name, &mut request)?);
+    }
+    let credential = Credential {
+        user: holder,
+        provenance: creator.0.clone(),
+        ..requested(&request, text.digest())?
     };
-    let (id, parts) = (text.id, parts(node)?);
-    let people = confirmed_view(parts).await?.people();
-    let (account, holding) = fit_to_user(&people, &name, &mut request)?;
-    let mut created = store_token(node, services, text, request).await?;
-    if created.s3.is_some() && created.view.directory.is_empty() {
-        created.warning = alias_advice(&people, &name);
+    let mut created = NewToken {
+        token: text.to_string(),
+        login_url: None,
+        warning: None,
+        s3: None,
+        view: token_view(&people, id, &credential),
+    };
+    // A user may not be permitted to create it.
+    if !request.mount
+        && request.user.is_none()
+        && !credential.directory.is_empty()
+        && gateway
+            .provide_directory(&credential.directory, credential.owner)
+            .await?
+    {
+        created.warning = Some(format!(
+            "created the directory /{}, which is closed to other users; note that paths begin at the root of the \
+             filesystem and do not include a mount point",
+            display(&joined(&credential.directory))
+        ));
     }
-    let given = people::update(&parts.context, &|people| {
-        rules::give_token(people, account, id, &holding)
-    })
-    .await;
-    if given.is_err() {
-        // If this fails too, the token is listed, but nobody has its secret.
-        let _ = remove(node, id).await;
+    if request.s3 {
+        let (key, _) = key_and_view(parts).await?;
+        created.s3 = Some(credentials_of(&key, id, &credential, urls));
+        if let Some(name) = &request.user
+            && credential.directory.is_empty()
+        {
+            created.warning = alias_advice(&people, name);
+        }
     }
-    created.view.user = Some(name);
-    given.map(|()| created)
+    created.view.ready = token_store::store(node, id, &credential).await?;
+    if request.mount {
+        created.token = mount_string(parts, created.token);
+        created.warning = mount_warnings(node, parts, id, credential.scope).await;
+    }
+    Ok(created)
 }
 
 /// Names the aliases of those buckets of the user `name` that need one.
@@ -212,13 +241,9 @@ fn alias_advice(people: &People, name: &str) -> Option<String> {
     (!aliases.is_empty()).then(|| format!("{advice} {}", aliases.join(" or ")))
 }
 
-/// Gives `request` the owner and the directory of a token of the user `name`. Returns the user's account, and
-/// what the token is for.
-fn fit_to_user(
-    people: &People,
-    name: &str,
-    request: &mut TokenRequest,
-) -> Result<(TokenId, Holding), ApiError> {
+/// Gives `request` the owner and the directory of a token of the user `name`. Returns that user, with what the
+/// token is for.
+fn fit_to_user(people: &People, name: &str, request: &mut TokenRequest) -> Result<Holder, ApiError> {
     let user = rules::user(people, name)?;
     if request.owner.is_some() || request.scope == Scope::Admin {
         return Err(
@@ -252,15 +277,14 @@ fn fit_to_user(
     };
     request.owner = Some(owner.to_string());
     request.directory = Some(display(&joined(&path)));
-    Ok((user.account, holding))
+    Ok(Holder {
+        account: user.account,
+        holding,
+    })
 }
 
-async fn store_token(
-    node: &Node,
-    (gateway, urls): (&Gateway, Urls),
-    text: TokenText,
-    request: TokenRequest,
-) -> Result<NewToken, ApiError> {
+/// Validates `request`, and returns its credential without the user and the provenance.
+fn requested(request: &TokenRequest, secret: Sha256) -> Result<Credential, ApiError> {
     if request.name.is_empty() || request.name.len() > NAME_BYTES_MAX {
         let message = format!(
             "name has {} bytes; it must have 1 to {NAME_BYTES_MAX}",
@@ -272,21 +296,13 @@ async fn store_token(
         let message = format!("days must be 1 to {DAYS_MAX}");
         return Err(ErrorCode::DaysOutOfBounds.because(message));
     }
-    let now = Timestamp::from(SystemTime::now());
-    let token = Token {
-        secret: text.digest(),
-        name: request.name,
-        scope: match request.scope {
-            Scope::Read => TokenScope::Read,
-            Scope::Write => TokenScope::Write,
-            Scope::Admin => TokenScope::Admin,
-        },
-        directory: directory(request.directory.as_deref().unwrap_or_default())?,
-        created: now,
-        expires: request
-            .days
-            .map(|days| now.plus(Duration::from_secs(u64::from(days) * 86_400))),
+    let scope = match request.scope {
+        Scope::Read => TokenScope::Read,
+        Scope::Write => TokenScope::Write,
+        Scope::Admin => TokenScope::Admin,
     };
+    let path = request.directory.as_deref().unwrap_or_default();
+    let directory = directory(path)?;
     if request.mount && request.s3 {
         return Err(ErrorCode::InvalidParameter
             .because("a mount token has no S3 keys")
@@ -294,60 +310,55 @@ async fn store_token(
     }
     let owner = request.owner.as_deref().map(str::parse::<Owner>).transpose();
     let owner = owner.map_err(|reason| ErrorCode::InvalidOwner.because(reason))?;
-    if request.mount {
-        return create_mount_token(node, text, token, owner).await;
-    }
-    let limited = token.scope < TokenScope::Admin
-        && request.directory.is_none_or(|path| path.is_empty())
-        && owner.is_none();
-    let mut warning = None;
-    // A user may not be permitted to create it.
-    if request.user.is_none()
-        && !token.directory.is_empty()
-        && gateway.provide_directory(&token.directory, owner).await?
-    {
-        warning = Some(format!(
-            "created the directory /{}, which is closed to other users; note that paths begin at the root of the \
-             filesystem and do not include a mount point",
-            display(&joined(&token.directory))
-        ));
-    }
-    let s3 = if request.s3 {
-        let (key, _) = key_and_view(parts(node)?).await?;
-        Some(credentials_of(&key, text.id, &token, urls))
-    } else {
-        None
-    };
-    match owner {
-        Some(owner) => {
-            add(
-                node,
-                text.id,
-                AdminRequest::SetTokenWithOwner(text.id, token.clone(), owner),
-            )
-            .await?
+    let reach = match scope {
+        TokenScope::Admin if request.mount => {
+            return Err(ErrorCode::InvalidScope
+                .because("a mount token cannot have the scope admin")
+                .hint("use read or write"));
         }
-        None if limited => {
-            add(
-                node,
-                text.id,
-                AdminRequest::SetLimitedToken(text.id, token.clone()),
-            )
-            .await?
+        _ if request.mount => TokenReach::Mount {
+            root: InodeNumber::ROOT,
+        },
+        TokenScope::Read | TokenScope::Write if path.is_empty() && owner.is_none() => {
+            TokenReach::OwnDirectories
         }
-        None => set(node, text.id, Some(&token)).await?,
-    }
-    let view = TokenView {
-        limited,
-        ..token_view(text.id, &token, owner)
+        _ => TokenReach::Directory,
     };
-    Ok(NewToken {
-        token: text.to_string(),
-        login_url: None,
-        warning,
-        s3,
-        view,
+    let now = Timestamp::from(SystemTime::now());
+    Ok(Credential {
+        role: requested_role(request)?,
+        directory,
+        reach,
+        owner,
+        created: now,
+        expires: request
+            .days
+            .map(|days| now.plus(Duration::from_secs(u64::from(days) * 86_400))),
+        ..Credential::new(secret, request.name.clone(), scope)
     })
+}
+
+fn requested_role(request: &TokenRequest) -> Result<TokenRole, ApiError> {
+    // Programs of 0.6.0 state the role only in the name.
+    let Some(role) = &request.role else {
+        return Ok(TokenRole::of_name(&request.name));
+    };
+    let fits = match role {
+        TokenRole::General => true,
+        _ if request.user.is_some() => false,
+        TokenRole::Worker { .. } | TokenRole::WorkerInvitation { .. } => !request.mount,
+        TokenRole::Volume { .. } | TokenRole::Restore => request.mount,
+        TokenRole::ShareLinks => false,
+    };
+    if !fits {
+        return Err(ErrorCode::InvalidParameter
+            .because("this token cannot have that role")
+            .hint("a volume and a restore need a mount token, and a worker an API token; none belongs to a user"));
+    }
+    if role.token_name().is_some_and(|name| name.len() > NAME_BYTES_MAX) {
+        return Err(ErrorCode::InvalidName.because("the machine or the subject of the role is too long"));
+    }
+    Ok(role.clone())
 }
 
 /// Removes the white space that a form or a paste has left around a path. A final slash keeps that of a name.
@@ -446,7 +457,7 @@ pub(super) async fn remove(node: &Node, id: TokenId) -> Result<(), ApiError> {
     let request = if is_mount_token {
         AdminRequest::RevokeMountToken(id)
     } else if is_known(parts, id)? {
-        return set(node, id, None).await;
+        return remove_api_token(node, id).await;
     } else {
         AdminRequest::Commit(LogBody::SetLink {
             issuer: issuer_of(parts.context.view(), id).await?,
@@ -490,7 +501,8 @@ async fn grant(
             .hint("for any other, create a token with --directory"));
     };
     let view = confirmed_view(parts(&node)?).await?;
-    let id = parse_token_id(&id).filter(|id| view.is_token_limited(*id).unwrap_or(false));
+    let id = parse_token_id(&id)
+        .filter(|id| matches!(view.token(*id), Ok(Some(token)) if token.reach == TokenReach::OwnDirectories));
     drop(view);
     let id = id.ok_or_else(|| {
         ErrorCode::NoSuchToken
@@ -530,36 +542,16 @@ async fn set_contact_key(
 }
 
 fn is_known(parts: &Components, id: TokenId) -> Result<bool, ApiError> {
-    let view = parts.context.view();
-    Ok(view.token(id).map_err(unreadable)?.is_some())
+    parts.context.view().has_token(id).map_err(unreadable)
 }
 
-/// Stores or removes a token through the leader, and waits up to `APPLY_TIMEOUT` for this node to apply the
-/// change. Succeeds even if that wait times out.
-pub(super) async fn set(node: &Node, id: TokenId, token: Option<&Token>) -> Result<(), ApiError> {
-    call_leader(node, AdminRequest::SetToken(id, token.cloned())).await??;
-    wait_until_applied(parts(node)?, id, token.is_some()).await
-}
-
-/// Like [`set`], for the `request` that creates a token with an owner or a limit.
-async fn add(node: &Node, id: TokenId, request: AdminRequest) -> Result<(), ApiError> {
+/// Removes an API token through the leader, and waits up to `APPLY_TIMEOUT` for this node to apply the change.
+/// Succeeds even if that wait times out.
+async fn remove_api_token(node: &Node, id: TokenId) -> Result<(), ApiError> {
     let parts = parts(node)?;
-    call_leader(node, request).await?.map_err(|error| match error {
-        FsError::NoSpace => ErrorCode::TooManyTokens
-            .because("the cluster has the maximum number of tokens")
-            .hint("revoke one first"),
-        other => other.into(),
-    })?;
-    wait_until_applied(parts, id, true).await
-}
-
-async fn wait_until_applied(parts: &Components, id: TokenId, exists: bool) -> Result<(), ApiError> {
-    let is_pending = || is_known(parts, id).is_ok_and(|known| known != exists);
-    parts
-        .context
-        .consensus
-        .within(APPLY_TIMEOUT, || !is_pending())
-        .await;
+    call_leader(node, AdminRequest::SetToken(id, None)).await??;
+    let is_applied = || !matches!(is_known(parts, id), Ok(true));
+    parts.context.consensus.within(APPLY_TIMEOUT, is_applied).await;
     is_known(parts, id).map(drop)
 }
 
@@ -567,76 +559,18 @@ fn unreadable(fault: impl std::fmt::Display) -> ApiError {
     ApiError::internal(format!("cannot read the tokens: {fault}"))
 }
 
-/// How long a request waits for the files of a new token to be counted. It is well below the timeouts of
-/// common HTTP clients.
-const READY_TIMEOUT: Duration = Duration::from_secs(10);
-
 const SHARED_FILES: &str = "some files also have hard links outside the directory, so this token can read, replace and delete \
                             them, but not modify them; `find DIR -type f -links +1` lists the files to replace with copies";
 
-/// Creates a mount token with the attributes of `token`. Once the leader has stored it, the request must
-/// succeed, because only its response has the secret.
-async fn create_mount_token(
-    node: &Node,
-    text: TokenText,
-    token: Token,
-    owner: Option<Owner>,
-) -> Result<NewToken, ApiError> {
-    let parts = parts(node)?;
-    let id = text.id;
-    if token.scope == TokenScope::Admin {
-        return Err(ErrorCode::InvalidScope
-            .because("a mount token cannot have the scope admin")
-            .hint("use read or write"));
-    }
-    let token = &MountToken {
-        secret: token.secret,
-        name: token.name,
-        directory: token.directory,
-        scope: scope::Scope {
-            // The leader fills in the root.
-            root: InodeNumber::ROOT,
-            is_read_only: token.scope == TokenScope::Read,
-            owner,
-        },
-        created: token.created,
-        expires: token.expires,
-    };
-    let ready = store_mount_token(node, id, token).await?;
-    let mut warnings = Vec::from_iter(mount_warning(node, parts));
+/// Returns what the creator of the mount token `id` must know.
+async fn mount_warnings(node: &Node, parts: &Components, id: TokenId, scope: TokenScope) -> Option<String> {
+    let mut warnings: Vec<String> = mount_warning(node, parts).into_iter().collect();
     let view = parts.context.view();
-    if !token.scope.is_read_only && matches!(blocking(move || view.finds_shared_file(id)).await, Ok(Ok(true)))
+    if scope != TokenScope::Read && matches!(blocking(move || view.finds_shared_file(id)).await, Ok(Ok(true)))
     {
         warnings.push(SHARED_FILES.into());
     }
-    Ok(NewToken {
-        token: mount_string(parts, text.to_string()),
-        warning: (!warnings.is_empty()).then(|| warnings.join("\n")),
-        login_url: None,
-        s3: None,
-        view: as_created(id, token, ready),
-    })
-}
-
-/// Stores a mount token, and returns whether it has become ready within `READY_TIMEOUT`.
-pub(super) async fn store_mount_token(
-    node: &Node,
-    id: TokenId,
-    token: &MountToken,
-) -> Result<bool, ApiError> {
-    let parts = parts(node)?;
-    let request = AdminRequest::CreateMountToken(id, token.clone());
-    call_leader(node, request).await?.map_err(|error| match error {
-        FsError::NotFound | FsError::NotDirectory | FsError::Stale => no_directory(&token.directory).hint(
-            "create it first; paths begin at the root of the filesystem, and do not include a mount point",
-        ),
-        FsError::NoSpace => ErrorCode::TooManyTokens
-            .because("the cluster has the maximum number of mount tokens or quotas")
-            .hint("revoke a token, remove a quota, or run `quorumfs token forget`"),
-        other => other.into(),
-    })?;
-    let is_ready = || parts.context.view().is_mount_token_ready(id);
-    Ok(parts.context.consensus.within(READY_TIMEOUT, is_ready).await)
+    (!warnings.is_empty()).then(|| warnings.join("\n"))
 }
 
 /// Returns all that a machine needs to mount with the secret `token`.
@@ -671,7 +605,7 @@ fn mount_warning(node: &Node, parts: &Components) -> Option<String> {
     Some(warning.to_string())
 }
 
-fn credentials_of(key: &ClusterKey, id: TokenId, token: &Token, urls: Urls) -> S3Credentials {
+fn credentials_of(key: &ClusterKey, id: TokenId, token: &Credential, urls: Urls) -> S3Credentials {
     S3Credentials {
         access_key_id: format!("{:016x}", id.0),
         secret_access_key: s3_secret(key, id, &token.secret),
@@ -727,7 +661,7 @@ async fn s3_keys(node: &Node, id: TokenId, urls: Urls) -> Result<Response, ApiEr
     let token = view.token(id).map_err(refusal)?;
     // Neither the common token of share links nor an account must become a way to log in.
     let token = token
-        .filter(|token| token.secret != NO_SECRET && has_secret(&view.people(), id))
+        .filter(|token| token.secret != NO_SECRET && has_secret(token))
         .ok_or_else(no_s3_keys)?;
     let credentials = credentials_of(&key, id, &token, urls);
     Ok(([(CACHE_CONTROL, "no-store")], Json(credentials)).into_response())

@@ -13,8 +13,8 @@ use std::time::{Duration, SystemTime};
 use axum::http::HeaderMap;
 use axum::http::header::COOKIE;
 use futures::future::BoxFuture;
-use quorumfs_metadata::people::{Holding, People};
-use quorumfs_metadata::{ClusterKey, Failure, Link, TokenId, TokenScope, View};
+use quorumfs_metadata::people::Holding;
+use quorumfs_metadata::{ClusterKey, Credential, Failure, Link, TokenId, TokenScope, View};
 use quorumfs_node_gateway::files::Rights;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::rest::share::{Share, Signature, invalid_link};
@@ -54,12 +54,10 @@ pub(crate) fn share_signature(key: &ClusterKey, share: &Share, digest: &Sha256) 
     std::array::from_fn(|at| mac.as_ref()[at])
 }
 
-/// Whether the token `id` has a secret that works, and so S3 keys.
-pub(crate) fn has_secret(people: &People, id: TokenId) -> bool {
-    !matches!(
-        people.holder(id),
-        Some((.., Holding::Account | Holding::Links(..)))
-    )
+/// Whether `token` has a secret that works, and so S3 keys.
+pub(crate) fn has_secret(token: &Credential) -> bool {
+    let holding = token.user.as_ref().map(|holder| &holder.holding);
+    !matches!(holding, Some(Holding::Account | Holding::Links(..)))
 }
 
 /// A share link whose signature is correct.
@@ -81,7 +79,7 @@ impl Authorizer {
             self.freshness.require(&self.node, lag_max).await?;
             let view = self.view()?;
             if let Some(key) = view.signing_key()
-                && (lag_max.is_zero() || view.token(id).map_err(unreadable)?.is_some())
+                && (lag_max.is_zero() || view.has_token(id).map_err(unreadable)?)
             {
                 return Ok((key, view));
             }
@@ -172,9 +170,7 @@ impl Authorizer {
         };
         let (key, view) = self.key_and_view(id).await?;
         let token = view.token(id).map_err(unreadable)?;
-        let token = token
-            .filter(|_| has_secret(&view.people(), id))
-            .ok_or_else(unknown)?;
+        let token = token.filter(has_secret).ok_or_else(unknown)?;
         // An access key is no secret, so this may also be a request with a wrong signature.
         self.note_use(id);
         let rights = rights_of(&self.node, &view, id, &token)?.ok_or_else(|| {

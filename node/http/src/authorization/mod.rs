@@ -37,11 +37,10 @@ use axum::response::{IntoResponse as _, Response};
 use headers::HeaderMapExt as _;
 use headers::authorization::{Authorization, Bearer};
 use parking_lot::Mutex;
-use quorumfs_api::machines::WORKER_TOKEN;
 use quorumfs_metadata::backups::JobSettings;
 use quorumfs_metadata::machines::CredentialId;
 use quorumfs_metadata::people::{Holding, People};
-use quorumfs_metadata::{ClusterKey, Token, TokenId, TokenScope, View};
+use quorumfs_metadata::{ClusterKey, Credential, TokenId, TokenReach, TokenScope, View};
 use quorumfs_node_shared::sightings::key_of;
 use quorumfs_proto::permissions::User;
 use quorumfs_proto::scope::Owner;
@@ -259,7 +258,7 @@ impl Authorizer {
         let is_unknown = token.id != OwnToken::ID
             && self.view().is_ok_and(|view| match view.backup_job(token.id) {
                 Some(job) => !token.has_digest(&job.settings.secret),
-                None => matches!(view.token(token.id), Ok(None)),
+                None => matches!(view.has_token(token.id), Ok(false)),
             });
         if is_unknown {
             self.freshness.require(&self.node, Duration::ZERO).await?;
@@ -331,7 +330,7 @@ impl Authorizer {
         let view = self.view()?;
         let people = view.people();
         let holder = people.holder(token.id);
-        let is_valid = |known: &Token| match holder {
+        let is_valid = |known: &Credential| match holder {
             Some((_, user, Holding::Account)) => accounts::is_login(&view, user, token),
             Some((.., Holding::Links(..))) => false,
             _ => token.has_digest(&known.secret),
@@ -386,7 +385,10 @@ impl Authorizer {
         if token.id == OwnToken::ID {
             return Ok(None);
         }
-        let owner = view.token_owner(token.id).map_err(unreadable)?;
+        let owner = view
+            .token(token.id)
+            .map_err(unreadable)?
+            .and_then(|known| known.owner);
         Ok(match owner {
             Some(owner) if self.permission(&token).is_ok() => Some(owner),
             _ => None,
@@ -434,7 +436,7 @@ impl Authorizer {
             && view
                 .token(id)
                 .map_err(unreadable)?
-                .is_some_and(|token| token.name.starts_with(WORKER_TOKEN))
+                .is_some_and(|token| token.role.is_worker())
         {
             return Err(ErrorCode::NotPermitted
                 .because("an administrator has fenced this machine")
@@ -452,7 +454,12 @@ impl Authorizer {
 }
 
 /// Returns the rights that `token` gives to requests, S3 keys and links alike, or `None` if it has expired.
-fn rights_of(node: &Arc<Node>, view: &View, id: TokenId, token: &Token) -> Result<Option<Rights>, ApiError> {
+fn rights_of(
+    node: &Arc<Node>,
+    view: &View,
+    id: TokenId,
+    token: &Credential,
+) -> Result<Option<Rights>, ApiError> {
     if token
         .expires
         .is_some_and(|expires| expires <= Timestamp::from(SystemTime::now()))
@@ -477,11 +484,11 @@ fn rights_of(node: &Arc<Node>, view: &View, id: TokenId, token: &Token) -> Resul
             ..rights
         }));
     }
-    rights.owner = view.token_owner(id).map_err(unreadable)?;
+    rights.owner = token.owner;
     // The token of share links stands for administrators and certificates.
     if token.scope < TokenScope::Admin && token.secret != derived::NO_SECRET {
         rights.horizon = Some(token.created);
-        rights.limited_to = view.is_token_limited(id).map_err(unreadable)?.then_some(id.0);
+        rights.limited_to = (token.reach == TokenReach::OwnDirectories).then_some(id.0);
         // Root passes every check on a mount too.
         if let Some(user) = rights.owner.filter(|owner| owner.uid != 0) {
             rights.actor = Actor::User(user.into());

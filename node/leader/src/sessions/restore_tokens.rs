@@ -4,8 +4,9 @@
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
-use quorumfs_api::access::{RESTORE_TOKEN_DAYS, RESTORE_TOKEN_NAME};
+use quorumfs_api::access::RESTORE_TOKEN_DAYS;
 use quorumfs_metadata::{MountToken, TokenId, View};
+use quorumfs_proto::token_role::TokenRole;
 
 /// The mount of a restore fails its calls after this time without a cluster.
 const UNUSED_MAX: Duration = Duration::from_mins(10);
@@ -22,7 +23,7 @@ impl RestoreTokens {
             .filter_map(|session| view.session_token(session))
             .collect();
         let tokens = view.mount_tokens().into_iter();
-        let unused = tokens.filter(|(id, token)| is_of_restore(token) && !used.contains(id));
+        let unused = tokens.filter(|(id, token)| is_of_restore(view, *id, token) && !used.contains(id));
         self.overdue(unused.map(|(id, _)| id), Instant::now())
     }
 
@@ -35,16 +36,17 @@ impl RestoreTokens {
     }
 }
 
-/// The lifetime keeps a token that an administrator has given the same name from matching.
-fn is_of_restore(token: &MountToken) -> bool {
+/// The lifetime keeps a token that an administrator has given the same name from matching, because a
+/// request without a role gets that of its name.
+fn is_of_restore(view: &View, id: TokenId, token: &MountToken) -> bool {
     const DAY_S: i64 = 86_400;
     let lifetime_s = token
         .expires
         .map(|expires| expires.seconds - token.created.seconds);
-    token.name == RESTORE_TOKEN_NAME
-        && token.directory.is_empty()
+    token.directory.is_empty()
         && lifetime_s
             .is_some_and(|lifetime_s| (lifetime_s + DAY_S / 2) / DAY_S == i64::from(RESTORE_TOKEN_DAYS))
+        && matches!(view.mount_credential(id), Ok(Some(found)) if found.role == TokenRole::Restore)
 }
 
 #[cfg(test)]

@@ -166,6 +166,11 @@ impl RowWriter {
             LogBody::WalkOmissions { work_max } => self.walk_omissions(*work_max)?,
             LogBody::FinishPurge { index, chunks } => self.finish_purge(*index, chunks)?,
             LogBody::NoteSilences { silences } => self.note_silences(silences),
+            LogBody::CreateCredential {
+                id,
+                credential,
+                cluster_key,
+            } => self.create_credential(*id, credential, *cluster_key)?,
             LogBody::SetToken { id, token } => self.set_token(*id, token.as_ref())?,
             LogBody::SetLimitedToken { id, token } => self.set_limited_token(*id, token)?,
             LogBody::SetLink { issuer, id, link } => self.set_link((*issuer, *id), link.as_ref())?,

@@ -13,7 +13,7 @@ use crate::fault::{Failure, StorageFault};
 use crate::machines::CredentialId;
 use crate::machines::tables::MachineUses;
 use crate::tables::Tokens;
-use crate::tokens::{Token, TokenId};
+use crate::tokens::TokenId;
 
 impl RowWriter {
     /// Applies [`crate::LogBody::ChangeIdentities`].
@@ -24,11 +24,8 @@ impl RowWriter {
         }
         for (id, invitation) in &next.invitations {
             if let (None, Some(secret)) = (&invitation.node, invitation.redeemed_by.map(Sha256)) {
-                self.set_mount_token_secret(*id, secret);
-                if self.summary.feature_level >= level::MACHINES
-                    && let Some(token) = self.get::<Tokens>(id)?.filter(|token| token.secret != secret)
-                {
-                    self.put::<Tokens>(id, &Token { secret, ..token });
+                if self.summary.feature_level >= level::MACHINES || self.mount_token(*id).is_some() {
+                    self.change_credential(*id, |credential| credential.secret = secret)?;
                 }
             }
         }
@@ -68,7 +65,12 @@ impl RowWriter {
     /// Applies [`crate::LogBody::SetProvenance`].
     pub(crate) fn set_provenance(&mut self, id: TokenId, provenance: &Provenance) -> Result<(), Failure> {
         self.require_level(level::THEFT)?;
-        if self.is_credential(id)? {
+        let is_in_record = self.summary.feature_level >= level::CREDENTIALS
+            && self.backup_job(id).is_none()
+            && self.credential(id)?.is_some();
+        if is_in_record {
+            self.change_credential(id, |credential| credential.provenance = provenance.clone())?;
+        } else if self.is_credential(id)? {
             self.put::<Provenances>(&id, provenance);
         }
         Ok(())
@@ -88,6 +90,6 @@ impl RowWriter {
         Ok(self.summary.identities.current.invitations.contains_key(&id)
             || self.mount_token(id).is_some()
             || self.backup_job(id).is_some()
-            || self.get::<Tokens>(&id)?.is_some())
+            || self.contains::<Tokens>(&id)?)
     }
 }

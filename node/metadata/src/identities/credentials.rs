@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use quorumfs_proto::Timestamp;
+use quorumfs_proto::token_role::TokenRole;
 use serde::{Deserialize, Serialize};
 
 use super::Fingerprint;
@@ -52,12 +53,12 @@ pub struct Exposure {
 /// The credential of the request that has created another, preceded by the one that has created that, and so
 /// on. The chain is copied, so that revoking a link hides nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Provenance(pub Vec<Credential>);
+pub struct Provenance(pub Vec<Ancestor>);
 
-/// What a request has authenticated with.
+/// A link of a [`Provenance`]: what a request has authenticated with.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Credential {
-    /// An API token, with its name.
+pub enum Ancestor {
+    /// An API token, with its name, which states its role.
     Token(TokenId, String),
     /// The key of a certificate, with the holder's name.
     Certificate(Fingerprint, String),
@@ -65,4 +66,6 @@ pub enum Credential {
     Node(u16, String),
     /// Nothing, because the node requires no credentials.
     Anonymous,
+    /// An API token whose name does not state its role. There is none below feature level 43.
+    TokenInRole(TokenId, String, TokenRole),
 }

@@ -9,14 +9,14 @@ mod apply;
 mod credentials;
 mod queries;
 pub(crate) mod state;
-mod tables;
+pub(crate) mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorumfs_proto::{ClusterId, NodeId, Sha256, Timestamp};
 use serde::{Deserialize, Serialize};
 
-pub use self::credentials::{CertificateRecord, Credential, Credentials, Exposure, Provenance};
+pub use self::credentials::{Ancestor, CertificateRecord, Credentials, Exposure, Provenance};
 use crate::tokens::{ClusterKey, TokenId};
 
 /// The SHA-256 of a certificate or of a SubjectPublicKeyInfo.

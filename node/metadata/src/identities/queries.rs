@@ -22,7 +22,13 @@ impl View {
     /// Returns who has created the token, invitation or backup job `id`. The chain is empty if that is not
     /// known.
     pub fn provenance(&self, id: TokenId) -> Result<Provenance, Failure> {
-        Ok(self.get::<Provenances>(&id)?.unwrap_or_default())
+        match self.get::<Provenances>(&id)? {
+            Some(provenance) => Ok(provenance),
+            None => Ok(self
+                .credential(id)?
+                .map(|found| found.provenance)
+                .unwrap_or_default()),
+        }
     }
 
     /// Returns the key from which S3 keys and share links are derived.

@@ -4,15 +4,16 @@ use std::sync::Arc;
 
 use quorumfs_proto::{FsError, Sha256, level};
 
-use super::People;
 use super::tables::{LastUses, PeopleRow};
+use super::{Holder, People};
 use crate::apply::writer::RowWriter;
-use crate::fault::Failure;
+use crate::fault::{Failure, StorageFault};
 use crate::limits::TOKENS_MAX;
 use crate::store::overlay::KeyRange;
 use crate::tables::Tokens;
+use crate::tokens::credential::Credential;
 use crate::tokens::tables::Links;
-use crate::tokens::{Token, TokenId, TokenScope};
+use crate::tokens::{TokenId, TokenScope};
 
 /// The digest in the token of an account. No secret has it.
 const ACCOUNT_SECRET: Sha256 = Sha256([1; 32]);
@@ -32,22 +33,50 @@ impl RowWriter {
         }
         for id in before.ending_with(next) {
             self.remove_mount_token(id)?;
-            self.set_token(id, None)?;
+            self.remove_token(id)?;
         }
         for (name, user) in added {
-            let account = Token {
-                secret: ACCOUNT_SECRET,
-                name: name.clone(),
-                scope: TokenScope::Write,
-                directory: Vec::new(),
-                created: self.now,
-                expires: None,
-            };
-            self.set_token_with_owner(user.account, &account, user.owner)?;
+            let mut account = Credential::new(ACCOUNT_SECRET, name.clone(), TokenScope::Write);
+            account.owner = Some(user.owner);
+            self.replace_token(user.account, account)?;
         }
-        self.put::<PeopleRow>(&(), next);
-        *self.people_mut() = Arc::new(next.clone());
+        // Older records have no user of their own, and take it from this row.
+        if self.summary.feature_level >= level::CREDENTIALS {
+            self.record_new_holders(&before, next)?;
+        }
+        self.put_people(next.clone());
         Ok(())
+    }
+
+    /// Writes the user into each credential that `next` gives to another one, or for another purpose.
+    fn record_new_holders(&mut self, before: &People, next: &People) -> Result<(), StorageFault> {
+        for (name, user) in &next.users {
+            let earlier = before
+                .users
+                .get(name)
+                .filter(|known| known.account == user.account);
+            for (id, holding) in &user.tokens {
+                if earlier.and_then(|known| known.tokens.get(id)) != Some(holding) {
+                    self.change_credential(*id, |credential| credential.user = next.holder_of(*id))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the new token `id` to those of `holder`. This begins an epoch, so that a change which was decided
+    /// without the token is decided again.
+    pub(crate) fn give_token(&mut self, id: TokenId, holder: &Holder) -> Result<(), Failure> {
+        let mut next = self.people_with_live_tokens()?;
+        next.give_token(id, holder)?;
+        next.epoch += 1;
+        self.put_people(next);
+        Ok(())
+    }
+
+    fn put_people(&mut self, next: People) {
+        self.put::<PeopleRow>(&(), &next);
+        *self.people_mut() = Arc::new(next);
     }
 
     /// Applies [`crate::LogBody::NoteUse`].

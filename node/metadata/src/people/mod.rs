@@ -16,10 +16,13 @@ pub(crate) mod tables;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorumfs_proto::permissions::{self, Owner};
-use quorumfs_proto::{Name, Sha256, Timestamp};
+use quorumfs_proto::{FsError, Name, Sha256, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::tokens::TokenId;
+
+/// The maximum number of tokens of one user besides the account. A user must not use up those of the cluster.
+pub const USER_TOKENS_MAX: usize = 100;
 
 /// All users and groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +65,15 @@ pub struct Group {
     pub directory: Option<Vec<Name>>,
 }
 
+/// The user to whom a credential belongs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holder {
+    /// The user's account, which a later user of the same name does not have.
+    pub account: TokenId,
+    /// What the user has the token for.
+    pub holding: Holding,
+}
+
 /// What a user has a token for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Holding {
@@ -102,6 +114,37 @@ impl People {
     pub fn holder(&self, token: TokenId) -> Option<(&str, &User, &Holding)> {
         let mut users = self.users.iter();
         users.find_map(|(name, user)| Some((name.as_str(), user, user.tokens.get(&token)?)))
+    }
+
+    /// Returns the user of the credential `token`.
+    pub(crate) fn holder_of(&self, token: TokenId) -> Option<Holder> {
+        self.holder(token).map(|(_, user, holding)| Holder {
+            account: user.account,
+            holding: holding.clone(),
+        })
+    }
+
+    /// Gives `token` to `holder`.
+    ///
+    /// # Errors
+    /// [`FsError::AccessDenied`] if the user is gone or has lost the access that the token is for, and
+    /// [`FsError::TooManyLinks`] if the user has too many. This value must then be discarded.
+    pub fn give_token(&mut self, token: TokenId, holder: &Holder) -> Result<(), FsError> {
+        let user = self
+            .users
+            .values_mut()
+            .find(|user| user.account == holder.account);
+        let user = user.ok_or(FsError::AccessDenied)?;
+        if let Holding::Mount(Some(group)) = &holder.holding
+            && !user.groups.contains(group)
+        {
+            return Err(FsError::AccessDenied);
+        }
+        user.tokens.insert(token, holder.holding.clone());
+        if user.tokens.len() > USER_TOKENS_MAX + 1 {
+            return Err(FsError::TooManyLinks);
+        }
+        Ok(())
     }
 
     /// Returns the tokens that belong to a user now, and to none in `next`.

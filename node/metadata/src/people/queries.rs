@@ -7,9 +7,9 @@ use quorumfs_proto::{Acl, AclKind, Sha256, Timestamp};
 
 use super::tables::LastUses;
 use super::{People, User};
-use crate::fault::Failure;
+use crate::fault::{Failure, StorageFault};
 use crate::store::overlay::KeyRange;
-use crate::tables::{Inodes, Xattrs};
+use crate::tables::{Inodes, Tokens, Xattrs};
 use crate::tokens::TokenId;
 use crate::view::View;
 
@@ -17,6 +17,19 @@ impl View {
     /// Returns the users and groups.
     pub fn people(&self) -> Arc<People> {
         self.summary.people.clone()
+    }
+
+    /// Returns the users and groups without the tokens that have been revoked since their last change.
+    pub fn people_with_live_tokens(&self) -> Result<People, StorageFault> {
+        let mut people = People::clone(&self.summary.people);
+        for user in people.users.values_mut() {
+            for id in user.tokens.keys().copied().collect::<Vec<_>>() {
+                if self.mount_token(id).is_none() && !self.contains::<Tokens>(&id)? {
+                    user.tokens.remove(&id);
+                }
+            }
+        }
+        Ok(people)
     }
 
     /// Returns the digest of the signing key, with which a password is stored.

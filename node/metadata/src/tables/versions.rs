@@ -18,6 +18,7 @@ use quorumfs_proto::snapshot::{Schedule, Snapshot, SnapshotSettings};
 use quorumfs_proto::{
     Attributes, FileKind, FsError, InodeNumber, OperationResult, Outcome, SymlinkTarget, Timestamp, level,
 };
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::records::{
@@ -26,7 +27,8 @@ use super::records::{
     UnlinkedRecord, WalkRecord,
 };
 use crate::command::SessionKey;
-use crate::tokens::{ClusterKey, MountToken, Token, TokenId};
+use crate::tokens::tables::Stored;
+use crate::tokens::{ClusterKey, TokenId};
 
 /// A value in a table.
 pub(crate) trait Record: Sized {
@@ -72,9 +74,9 @@ single_layout! {
     quorumfs_proto::scope::Owner, quorumfs_proto::Sha256,
     super::sorted_names::SortedEntry, (InodeNumber, Vec<u8>),
     InodeNumber, quorumfs_proto::SessionId, crate::tokens::tables::ScopeOrigin,
-    OmissionRecord, WalkRecord, ClusterKey, MountToken, NumberBlock, ScopeRecord, TokenId, Vec<TokenId>, Vec<quorumfs_proto::Name>,
+    OmissionRecord, WalkRecord, ClusterKey, NumberBlock, ScopeRecord, TokenId, Vec<TokenId>, Vec<quorumfs_proto::Name>,
     (), bool, u32, u64, String, Bytes, Option<Bytes>, Vec<InodeNumber>, Vec<PathLock>, ChunkRecord, DirentRecord, ExtentRecord, FileLocks,
-    MetaRecord, OrphanRecord, QuotaRecord, Schedule, SessionKey, SessionRecord, Snapshot, SnapshotCounter, SymlinkTarget, Token,
+    MetaRecord, OrphanRecord, QuotaRecord, Schedule, SessionKey, SessionRecord, Snapshot, SnapshotCounter, SymlinkTarget,
     quorumfs_proto::Durability, quorumfs_proto::durability::WriteBackSettings, SnapshotLock, SnapshotSettings,
 }
 
@@ -194,6 +196,25 @@ impl Record for UnlinkedRecord {
             quotas,
             charged_bytes,
         })
+    }
+}
+
+/// Layout 2 has the fields of [`Credential`](crate::Credential) in order. The writer chooses the layout by the
+/// feature level, so all nodes have the same, and the digest can hash a row as it is stored.
+impl<Part: Serialize + DeserializeOwned> Record for Stored<Part> {
+    fn encode(&self, _: u32) -> Bytes {
+        match self {
+            Stored::Part(part) => encode_checked_as(1, part),
+            Stored::Whole(credential) => encode_checked_as(2, credential),
+        }
+    }
+
+    fn from_layout(version: u8, fields: &[u8]) -> Result<Self, DecodeError> {
+        match version {
+            1 => decode_fields(fields).map(Stored::Part),
+            2 => decode_fields(fields).map(Stored::Whole),
+            found => Err(DecodeError::UnknownVersion { found }),
+        }
     }
 }
 

@@ -7,6 +7,7 @@ mod bounded;
 mod changes;
 mod compaction;
 mod conditions;
+mod credentials;
 mod damage;
 mod deferred;
 mod ended;

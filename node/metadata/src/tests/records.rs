@@ -11,14 +11,20 @@ use quorumfs_proto::crc::crc32c;
 use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::scope::{Owner, Scope};
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId, SnapshotKind};
+use quorumfs_proto::token_role::{TokenRole, VolumePurpose};
 use quorumfs_proto::*;
 
 use super::support::*;
+use crate::identities::{Ancestor, Provenance};
+use crate::people::{Holder, Holding};
 use crate::snapshots::tables::History;
 use crate::store::overlay::KeyRange;
 use crate::tables::*;
-use crate::tokens::tables::Reservations;
-use crate::{ClusterKey, LogBody, MountToken, Row, SessionKey, TokenId, View};
+use crate::tokens::tables::{Reservations, Stored};
+use crate::{
+    ClusterKey, Credential, LogBody, MountToken, Row, SessionKey, Token, TokenId, TokenReach, TokenScope,
+    View,
+};
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 const EARLIER_LEVEL: u32 = level::RECORDS - 1;
@@ -186,7 +192,7 @@ fn mount_token_encoding_is_stable() {
     };
     let mut block = NumberBlock::default();
     block.insert(1024 + 64 + 2);
-    assert_layout(&token, level::MOUNT_TOKENS, &[&[1], &bytes]);
+    assert_layout(&Stored::Part(token.clone()), level::MOUNT_TOKENS, &[&[1], &bytes]);
     assert_layout(&scope, level::MOUNT_TOKENS, &[&[1, 2, 1, 3]]);
     assert_layout(&block, level::MOUNT_TOKENS, &[&[1, 0, 4], &[0; 14]]);
     assert_layout(&cluster_key, level::MOUNT_TOKENS, &[&[1], &[21; 32]]);
@@ -215,6 +221,52 @@ fn mount_token_encoding_is_stable() {
         token: id,
     };
     assert_entry(opening, &[&[1, 29, 3, 1, b'd'], &[2; 32], &[0, 20]]);
+}
+
+#[test]
+fn credential_encoding_is_stable() {
+    let credential = Credential {
+        secret: Sha256([2; 32]),
+        name: "n".into(),
+        role: TokenRole::Volume {
+            worker: "w".into(),
+            purpose: VolumePurpose::Attachment { digest: "a".into() },
+        },
+        scope: TokenScope::Write,
+        directory: vec![name("d")],
+        reach: TokenReach::Mount { root: InodeNumber(3) },
+        owner: Some(Owner { uid: 4, gid: 5 }),
+        user: Some(Holder {
+            account: TokenId(6),
+            holding: Holding::Mount(None),
+        }),
+        provenance: Provenance(vec![Ancestor::TokenInRole(
+            TokenId(7),
+            "t".into(),
+            TokenRole::Restore,
+        )]),
+        contact_key: Some(Sha256([8; 32])),
+        created: Timestamp::from_seconds(5),
+        expires: Some(Timestamp::from_seconds(6)),
+    };
+    let times = [10, 0, 1, 12, 0];
+    assert_layout(
+        &Stored::Part(Token::from(&credential)),
+        level::OLDEST,
+        &[&[1], &[2; 32], &[1, b'n', 1, 1, 1, b'd'], &times],
+    );
+    assert_layout(
+        &Stored::<MountToken>::Whole(Box::new(credential)),
+        level::CREDENTIALS,
+        &[
+            &[2],
+            &[2; 32],
+            &[1, b'n', 3, 1, b'w', 2, 1, b'a', 1, 1, 1, b'd', 2, 3, 1, 4, 5],
+            &[1, 6, 2, 0, 1, 4, 7, 1, b't', 4, 1],
+            &[8; 32],
+            &times,
+        ],
+    );
 }
 
 /// Returns a node below [`level::RECORDS`], and a file that is under a quota and has changed since a

@@ -104,9 +104,12 @@ fn owner_needs_its_level_and_ends_with_its_token() {
     node.apply(LogBody::RaiseFeatureLevel { level: level::TEAMS });
     for successor in [Some(token("plain")), None] {
         assert_eq!(set_owned(&mut node), ApplyResult::Done);
-        assert_eq!(node.view().token_owner(id).unwrap(), Some(owner));
+        assert_eq!(
+            node.view().token(id).unwrap().and_then(|token| token.owner),
+            Some(owner)
+        );
         set(&mut node, id.0, successor);
-        assert_eq!(node.view().token_owner(id).unwrap(), None);
+        assert_eq!(node.view().token(id).unwrap().and_then(|token| token.owner), None);
     }
 }
 

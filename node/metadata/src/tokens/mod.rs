@@ -1,8 +1,11 @@
 //! API tokens, mount tokens and share links. This crate stores them, and the API layer checks their secrets.
 
 pub(crate) mod apply;
+pub(crate) mod credential;
 pub(crate) mod directories;
 pub(crate) mod links;
+pub(crate) mod old_rows;
+mod queries;
 pub(crate) mod scope_index;
 pub(crate) mod scopes;
 pub(crate) mod tables;
@@ -26,24 +29,8 @@ pub enum TokenScope {
     Admin,
 }
 
-/// A token, without its secret.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Token {
-    /// Digest of the secret part.
-    pub secret: Sha256,
-    /// A human-readable label.
-    pub name: String,
-    /// The token's permissions.
-    pub scope: TokenScope,
-    /// The path of the subtree to which the token is restricted. Empty for the root.
-    pub directory: Vec<Name>,
-    /// The time of the command that created the token.
-    pub created: Timestamp,
-    /// The expiry time, if any.
-    pub expires: Option<Timestamp>,
-}
-
-/// A token with which a machine may mount one directory. It gives no access over HTTP.
+/// The part of a mount token's [`Credential`](crate::Credential) that the requests of its mounts need, and that
+/// is therefore kept in memory. It is also what the rows and entries of 0.6.0 have.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountToken {
     /// Digest of the secret part.

@@ -8,7 +8,7 @@ use quorumfs_proto::scope::Scope;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, SessionId, Timestamp};
 
-use super::tables::{ClusterKeyRow, MountTokens, ScopeOrigin, ScopeOrigins, Scopes, SessionTokens};
+use super::tables::{ClusterKeyRow, MountTokens, ScopeOrigin, ScopeOrigins, Scopes, SessionTokens, Stored};
 use super::{ClusterKey, MountToken, TokenId};
 use crate::fault::StorageFault;
 use crate::store::overlay::{KeyRange, Layers};
@@ -32,8 +32,19 @@ pub(crate) struct Confinement {
 
 impl ScopeIndex {
     pub(crate) fn load(layers: &Layers) -> Result<ScopeIndex, StorageFault> {
+        let mut tokens = OrdMap::new();
+        for row in layers.scan::<MountTokens>(KeyRange::ALL)? {
+            let (id, stored) = row?;
+            let token = match stored {
+                Stored::Part(token) => token,
+                Stored::Whole(credential) => credential
+                    .mount_token()
+                    .ok_or_else(|| StorageFault::inconsistent("a mount token has no root"))?,
+            };
+            tokens.insert(id, token);
+        }
         Ok(ScopeIndex {
-            tokens: layers.all::<MountTokens, _>()?,
+            tokens,
             roots: layers.all::<Scopes, _>()?,
             origins: layers
                 .scan::<ScopeOrigins>(KeyRange::prefix(ScopeOrigins::PREFIX))?

@@ -7,6 +7,7 @@ use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{InodeNumber, SessionId, Sha256};
 use serde::{Deserialize, Serialize};
 
+use super::credential::Credential;
 use super::links::Link;
 use super::{ClusterKey, MountToken, TokenId};
 use crate::store::overlay::KeyRange;
@@ -14,7 +15,7 @@ use crate::tables::{Key as _, NumberBlock, Rows as _, ScopeRecord, rows, rows_of
 
 rows! {
     /// The mount tokens.
-    MountTokens(TokenId, MountToken),
+    MountTokens(TokenId, Stored<MountToken>),
     /// The directories that have or had mount tokens, except the root directory.
     Scopes(InodeNumber, ScopeRecord),
     /// The mount tokens with which sessions were opened. A row outlives its token, so that the session stays
@@ -29,13 +30,13 @@ rows_of_meta! {
     /// 32 random bytes that never change. The leader stores them at level 19, or earlier with the first mount
     /// token.
     ClusterKeyRow(b"cluster_key", (), ClusterKey),
-    /// The owners of the API tokens that have one, from level 30 on. A row ends with its token.
+    /// The owners of the API tokens in layout 1 that have one, from level 30 on. A row ends with its token.
     TokenOwners(b"token_owner", TokenId, Owner),
-    /// The API tokens that reach only their own directories, from level 37 on. A row ends with its token.
+    /// The API tokens in layout 1 that reach only their own directories, from level 37 on. A row ends with its token.
     LimitedTokens(b"limited_token", TokenId, ()),
     /// The share links, from level 37 on: (issuing token, link). A row ends with its token.
     Links(b"share_link", (TokenId, TokenId), Link),
-    /// The contact keys of the API tokens that have one, from level 34 on. A row ends with its token.
+    /// The contact keys of the API tokens in layout 1 that have one, from level 34 on. A row ends with its token.
     ContactKeys(b"contact_key", TokenId, Sha256),
     /// By the root of a scope. Absent unless its directory has been deleted or restored.
     ScopeOrigins(b"scope_origin", InodeNumber, ScopeOrigin),
@@ -46,6 +47,15 @@ rows_of_meta! {
     /// The dead chunks of confined sessions whose low-water mark does not rule them out yet: (session,
     /// counter).
     DeadChunks(b"dead_chunk", (SessionId, u64), ()),
+}
+
+/// A row of `tokens` or `mount_tokens`.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Stored<Part> {
+    /// Layout 1, which [`super::old_rows`] completes from other rows.
+    Part(Part),
+    /// Layout 2.
+    Whole(Box<Credential>),
 }
 
 impl Links {

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
-use quorumfs_api::machines::WORKER_INVITATION;
 use quorumfs_metadata::identities::{Credentials, Identities, Provenance, Stage};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_leader::calls::LeaderCalls;
@@ -169,7 +168,7 @@ async fn replace_stolen_secrets(context: &Context, tls: &Certificates) -> anyhow
 /// it, so that another leader repeats it after a failure.
 async fn revoke_long_invitations(context: &Context) -> anyhow::Result<()> {
     for (id, token) in context.view().tokens()? {
-        if token.name.starts_with(WORKER_INVITATION) {
+        if token.role.is_worker_invitation() {
             store::revoke_token(context, id).await?;
         }
     }

@@ -27,7 +27,7 @@ pub fn read(context: &Context, view: &View) -> Identities {
     if identities.cluster.replace(cluster) != Some(cluster) {
         rules::after_recovery(&mut identities, &context.placement.quorum().awaited());
     }
-    let has_token = |id| view.mount_token(id).is_some() || !matches!(view.token(id), Ok(None));
+    let has_token = |id| view.mount_token(id).is_some() || !matches!(view.has_token(id), Ok(false));
     identities
         .invitations
         .retain(|id, invitation| invitation.node.is_some() || has_token(*id));

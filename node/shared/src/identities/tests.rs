@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorumfs_metadata::TokenId;
 use quorumfs_metadata::identities::{
-    Authority, CertificateRecord, Credential, Credentials, Identities, InvitationRecord, Provenance, Seat,
+    Ancestor, Authority, CertificateRecord, Credentials, Identities, InvitationRecord, Provenance, Seat,
     Stage,
 };
 use quorumfs_proto::{NodeId, Sha256, Timestamp};
@@ -28,7 +28,7 @@ fn authority(number: u8) -> Authority {
     }
 }
 
-fn certificate(key: u8, day: u64, creators: Vec<Credential>) -> CertificateRecord {
+fn certificate(key: u8, day: u64, creators: Vec<Ancestor>) -> CertificateRecord {
     CertificateRecord {
         key: [key; 32],
         name: "desk".into(),
@@ -139,11 +139,11 @@ fn rotation_waits_for_every_member() {
 fn renewal_keeps_provenance() {
     let identities = &Identities::default();
     let credentials = &mut Credentials::default();
-    let guest = vec![Credential::Token(TokenId(1), "guest".into())];
+    let guest = vec![Ancestor::Token(TokenId(1), "guest".into())];
     for (day, creators) in [
         (1, guest.clone()),
         (2, Vec::new()),
-        (3, vec![Credential::Anonymous]),
+        (3, vec![Ancestor::Anonymous]),
     ] {
         assert!(certificates::record(
             identities,

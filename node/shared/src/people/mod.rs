@@ -56,12 +56,8 @@ pub async fn update(context: &Context, change: &Change<'_>) -> Result<(), ApiErr
 
 /// Returns the next state, unless `change` has no effect.
 fn decide(context: &Context, change: &Change<'_>) -> Result<Option<People>, ApiError> {
-    let view = context.view();
-    let mut present = People::clone(&view.people());
-    for user in present.users.values_mut() {
-        user.tokens
-            .retain(|id, _| view.mount_token(*id).is_some() || !matches!(view.token(*id), Ok(None)));
-    }
+    let present = context.view().people_with_live_tokens();
+    let present = present.map_err(|fault| ApiError::internal(format!("cannot read the users: {fault}")))?;
     let mut next = present.clone();
     change(&mut next)?;
     let is_changed = next != present;

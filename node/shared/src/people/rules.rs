@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use quorumfs_metadata::TokenId;
-use quorumfs_metadata::people::{Group, Holding, People, User};
+use quorumfs_metadata::people::{Group, Holding, People, USER_TOKENS_MAX, User};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::path::{display, joined};
-use quorumfs_proto::Name;
+use quorumfs_proto::{FsError, Name};
 
 /// The IDs that are chosen automatically. They begin above those of the first local users of a machine, and
 /// end where `useradd` does.
@@ -20,8 +20,6 @@ pub const CHOSEN_IDS: Range<u32> = 2001..60_000;
 const NAME_BYTES_MAX: usize = 31;
 /// The maximum number of users, and of groups. Each change sends all of them through the log.
 const ENTRIES_MAX: usize = 1000;
-/// The maximum number of tokens of one user, who must not use up those of the cluster.
-const TOKENS_MAX: usize = 100;
 
 /// Returns the user `name`.
 pub fn user<'a>(people: &'a People, name: &str) -> Result<&'a User, ApiError> {
@@ -235,28 +233,16 @@ pub fn remove_group(people: &mut People, name: &str) {
     people.users.values_mut().for_each(|user| leave(user, name));
 }
 
-/// Gives `token` to the user who has `account`, unless that user has lost the access that it is for.
-pub fn give_token(
-    people: &mut People,
-    account: TokenId,
-    token: TokenId,
-    holding: &Holding,
-) -> Result<(), ApiError> {
-    let is_entitled = |user: &&mut User| match holding {
-        Holding::Mount(Some(group)) => user.groups.contains(group),
-        _ => true,
-    };
-    let user = people.users.values_mut().find(|user| user.account == account);
-    let user = user.filter(is_entitled).ok_or_else(|| {
-        ErrorCode::ChangedMeanwhile.because("the user has just been removed, or has left the folder's group")
-    })?;
-    user.tokens.insert(token, holding.clone());
-    if user.tokens.len() > TOKENS_MAX + 1 {
-        return Err(ErrorCode::TooManyTokens
-            .because(format!("a user has at most {TOKENS_MAX} tokens"))
-            .hint("revoke one first"));
+/// Explains an error of [`People::give_token`].
+pub fn not_given(error: FsError) -> ApiError {
+    match error {
+        FsError::AccessDenied => ErrorCode::ChangedMeanwhile
+            .because("the user has just been removed, or has left the folder's group"),
+        FsError::TooManyLinks => ErrorCode::TooManyTokens
+            .because(format!("a user has at most {USER_TOKENS_MAX} tokens"))
+            .hint("revoke one first"),
+        other => other.into(),
     }
-    Ok(())
 }
 
 #[cfg(test)]

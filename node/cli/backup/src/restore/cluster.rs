@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
-use quorumfs_api::access::{NewToken, RESTORE_TOKEN_DAYS, RESTORE_TOKEN_NAME, Scope, TokenRequest};
+use quorumfs_api::access::{NewToken, RESTORE_TOKEN_DAYS, Scope, TokenRequest};
 use quorumfs_api::snapshots::{CreatedSnapshot, NewSnapshot};
 use quorumfs_api::transfer::PresentSettings;
 use quorumfs_api_client::files::ATTACHMENTS;
@@ -12,6 +12,7 @@ use quorumfs_api_client::{Node, decode};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::output::say_aside;
 use quorumfs_local::temporary_mount::{TemporaryMount, Watchdog};
+use quorumfs_proto::token_role::TokenRole;
 
 use crate::local::create_private_dirs;
 use crate::omissions::decoded;
@@ -51,16 +52,11 @@ impl<'a> Cluster<'a> {
     /// the cluster is mounted in it.
     pub(super) fn mount(node: &'a Node, state: &Path) -> anyhow::Result<Cluster<'a>> {
         let request = TokenRequest {
-            name: RESTORE_TOKEN_NAME.into(),
-            scope: Scope::Write,
-            directory: None,
             days: Some(RESTORE_TOKEN_DAYS),
             mount: true,
-            owner: None,
-            user: None,
-            s3: false,
+            ..TokenRequest::in_role(TokenRole::Restore, Scope::Write)
         };
-        let created: NewToken = decode(&node.post("/tokens", &request)?)?;
+        let created: NewToken = decode(&quorumfs_api_client::tokens::send(node, &request)?)?;
         let token = MountToken {
             node,
             id: created.view.id,

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use itertools::Itertools as _;
 use jiff::Timestamp;
 use quorumfs_api::access::{CredentialView, LINK_SCOPE};
-use quorumfs_api::machines::{WORKER_INVITATION, is_same_host};
+use quorumfs_api::machines::is_same_host;
 
 use super::plan::{Inventory, Plan};
 use crate::credentials::{Credential, of_certificate, of_invitation, of_token, short_key};
@@ -100,7 +100,7 @@ impl Descent<'_> {
         format!("{token}@{}", self.name)
     }
 
-    fn is_stolen(&self, CredentialView { kind, id, name }: &CredentialView) -> bool {
+    fn is_stolen(&self, CredentialView { kind, id, name, .. }: &CredentialView) -> bool {
         match kind.as_str() {
             "node" => self.slots.contains(id) || self.hosts.iter().any(|host| is_same_host(host, name)),
             _ => self.stolen.contains(id) || self.inventory.thefts.contains_key(&self.record_of(id)),
@@ -129,7 +129,7 @@ impl Descent<'_> {
     /// may have revoked it for that reason. A worker's invitation ends whenever it is used.
     fn is_forgotten(&self, creator: &CredentialView) -> bool {
         creator.kind == "token"
-            && !creator.name.starts_with(WORKER_INVITATION)
+            && !creator.role.is_worker_invitation()
             && self.inventory.tokens.iter().all(|token| token.id != creator.id)
     }
 

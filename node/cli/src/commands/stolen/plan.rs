@@ -11,12 +11,11 @@ use std::collections::BTreeMap;
 use itertools::Itertools as _;
 use quorumfs_api::access::{CredentialView, MountView, PASSWORD_SCOPE, TokenView};
 use quorumfs_api::identities::{CertificateView, InvitationView, TheftsView};
-use quorumfs_api::machines::{
-    MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, is_same_host, named_after, select, users_of,
-};
+use quorumfs_api::machines::{MachineView, is_same_host, select, users_of};
 use quorumfs_api::membership::{MemberView, MembershipView};
 use quorumfs_api_client::Node;
 use quorumfs_proto::address::host_of;
+use quorumfs_proto::token_role::TokenRole;
 use quorumfs_runtime::this_machine;
 
 use crate::commands::members::slot_among;
@@ -122,10 +121,10 @@ impl Inventory {
         };
         let mounts = Vec::from_iter(self.mounts.iter().filter(is_mounted_here));
         let is_own_token = |token: &&TokenView| {
-            let is_unused = token.invited || token.name.starts_with(WORKER_INVITATION);
+            let is_unused = token.invited || token.role.is_worker_invitation();
             holds("token", &token.id)
-                || is_here(named_after(&token.name))
-                || (is_unused && is_called(named_after(&token.name)))
+                || is_here(token.machine())
+                || (is_unused && is_called(token.machine()))
                 || mounts.iter().any(|mount| uses(mount, token))
         };
         let mut tokens = Vec::from_iter(self.tokens.iter().filter(is_own_token).cloned());
@@ -149,7 +148,7 @@ impl Inventory {
 
         // `quorumfs tls` writes the private key on the machine that runs it.
         let is_made_here = |found: &&CertificateView| {
-            let is_local = |CredentialView { kind, id, name }: &CredentialView| match kind.as_str() {
+            let is_local = |CredentialView { kind, id, name, .. }: &CredentialView| match kind.as_str() {
                 "node" => is_called(name) || holds("admin-token", id),
                 _ => own.iter().any(|own| own.key == *id) || tokens.iter().any(|token| token.id == *id),
             };
@@ -300,14 +299,14 @@ impl Inventory {
         plan.doubts.extend(held.filter(|held| held.kind == "admin-token" && held.id.parse().ok() != plan.slot).map(|CredentialView { id, .. }| {
             format!("it has used the admin-token of node {id}; delete that file in the node's data directory, and restart the node")
         }));
-        let has_token = |prefix: &str| {
+        let has_token = |is_in_role: fn(&TokenRole) -> bool| {
             plan.tokens
                 .iter()
-                .any(|token| token.name.starts_with(prefix) && !token.invited)
+                .any(|token| is_in_role(&token.role) && !token.invited)
         };
-        if has_token(VOLUME_TOKEN) && !has_token(WORKER_TOKEN) {
+        if has_token(TokenRole::is_volume) && !has_token(TokenRole::is_worker) {
             let unknown = self.tokens.iter().filter(|token| {
-                token.name.starts_with(WORKER_TOKEN)
+                token.role.is_worker()
                     && !token.invited
                     && users_of(&self.machines, "token", &token.id).is_empty()
             });
@@ -403,6 +402,7 @@ mod tests {
         let token = |id: &str, name: &str| TokenView {
             id: id.into(),
             name: name.into(),
+            role: TokenRole::of_name(name),
             ..TokenView::default()
         };
         let mount = |location: &str, token| MountView {
@@ -464,6 +464,7 @@ mod tests {
                 kind: "token".into(),
                 id: id.to_string(),
                 name: id.to_string(),
+                role: TokenRole::General,
             })),
             ..MachineView::default()
         };

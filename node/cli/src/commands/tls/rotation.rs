@@ -13,7 +13,7 @@ use quorumfs_api::access::{CredentialView, MountView, PASSWORD_SCOPE, TokenView}
 use quorumfs_api::identities::{
     AuthorityView, CertificateView, RotationAction, RotationRequest, RotationView, TheftsView,
 };
-use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, users_of};
+use quorumfs_api::machines::{MachineView, users_of};
 use quorumfs_api_client::{Connection, Node, decode};
 use quorumfs_local::local_time;
 use quorumfs_local::output::{confirm, print_json, printable, say, say_aside};
@@ -249,7 +249,7 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
         .iter()
         .filter(|token| token.mount && !token.invited && !is_connected(token, &mounts, &machines));
     // A plugin makes a new token for each mount, so only the plugin itself needs the CA.
-    let (idle, absent): (Vec<_>, Vec<_>) = absent.partition(|token| token.name.starts_with(VOLUME_TOKEN));
+    let (idle, absent): (Vec<_>, Vec<_>) = absent.partition(|token| token.role.is_volume());
     let mut absent = Vec::from_iter(absent.into_iter().map(|token| {
         let users = users_of(&machines, "token", &token.id).into_iter();
         let users = users
@@ -279,10 +279,7 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
 /// whenever it gets it.
 fn is_followed(mount: &MountView, tokens: &[TokenView], machines: &[MachineView]) -> bool {
     let mut workers = tokens.iter().filter(|token| follows(token, machines));
-    mount
-        .token
-        .as_ref()
-        .is_some_and(|token| token.name.starts_with(VOLUME_TOKEN))
+    mount.token.as_ref().is_some_and(|token| token.role.is_volume())
         && workers.any(|token| {
             users_of(machines, "token", &token.id)
                 .iter()
@@ -333,9 +330,7 @@ fn needs_help(held: &CredentialView, tokens: &[TokenView], certificates: &[Certi
 /// Whether `token` is that of a worker which fetches a new CA by itself. Of several machines that share a
 /// token, only one has its contact key.
 fn follows(token: &TokenView, machines: &[MachineView]) -> bool {
-    token.has_contact_key
-        && token.name.starts_with(WORKER_TOKEN)
-        && users_of(machines, "token", &token.id).len() <= 1
+    token.has_contact_key && token.role.is_worker() && users_of(machines, "token", &token.id).len() <= 1
 }
 
 /// Gives the volume plugins that may be unable to fetch the new CA later the time to learn it now, and
@@ -343,9 +338,7 @@ fn follows(token: &TokenView, machines: &[MachineView]) -> bool {
 fn wait_for_plugins(tokens: &[TokenView], idle: &[&TokenView], machines: &[MachineView]) -> Vec<String> {
     let (following, others): (Vec<_>, Vec<_>) = tokens
         .iter()
-        .filter(|token| {
-            token.scope == "admin" && !token.invited && !token.name.starts_with(WORKER_INVITATION)
-        })
+        .filter(|token| token.scope == "admin" && !token.invited && !token.role.is_worker_invitation())
         .partition(|token| follows(token, machines));
     let is_followed = |volume: &&TokenView| {
         (volume.created_by.last()).is_some_and(|creator| following.iter().any(|token| token.id == creator.id))
@@ -357,7 +350,8 @@ fn wait_for_plugins(tokens: &[TokenView], idle: &[&TokenView], machines: &[Machi
     }
     let workers = others
         .iter()
-        .filter_map(|token| token.name.strip_prefix(WORKER_TOKEN));
+        .filter(|token| token.role.is_worker())
+        .map(|token| token.machine());
     Vec::from_iter(workers.map(|name| {
         format!(
             "the worker {}: it cannot fetch the CA later; unless its plugin is running now, invite it again",

@@ -9,18 +9,18 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use quorumfs_api::access::{CredentialView, MountState, MountView, RESTORE_TOKEN_NAME, TokenView};
+use quorumfs_api::access::{CredentialView, MountState, MountView, TokenView};
 use quorumfs_api::identities::CertificateView;
-use quorumfs_api::machines::{MachineView, VOLUME_TOKEN, WORKER_INVITATION, WORKER_TOKEN, named_after};
+use quorumfs_api::machines::MachineView;
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::machines::{CredentialId, Fence, Use};
 use quorumfs_node_cluster::replication::report::host_of;
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_shared::node::Node;
 use quorumfs_node_shared::token_text::parse_token_id;
+use quorumfs_proto::token_role::TokenRole;
 use quorumfs_proto::{MachineId, Timestamp};
 
-use crate::admin::shares::COMMON_TOKEN;
 use crate::admin::{blocking, certificates, mounts, parts, refusal, token_views};
 
 /// A credential that exists.
@@ -44,6 +44,7 @@ impl Credential {
                 kind: kind.into(),
                 id: id.into(),
                 name: name.into(),
+                role: TokenRole::General,
             },
             role,
             name: None,
@@ -53,9 +54,9 @@ impl Credential {
     }
 
     fn of_token(token: &TokenView) -> Option<Credential> {
-        let is_volume = token.name.starts_with(VOLUME_TOKEN);
+        let is_volume = token.role.is_volume();
         let role = match token.scope.as_str() {
-            _ if is_volume || token.name.starts_with(WORKER_TOKEN) => "worker",
+            _ if is_volume || token.role.is_worker() => "worker",
             _ if token.mount => "mount",
             "backup" => "backup",
             "admin" => "administrator",
@@ -64,21 +65,17 @@ impl Credential {
         // A user chooses the names of API tokens.
         let is_unnamed = token.invited
             || (token.user.is_some() && !token.mount)
-            || token.name.starts_with(WORKER_INVITATION)
-            || [RESTORE_TOKEN_NAME, COMMON_TOKEN].contains(&token.name.as_str());
-        let guess = (!is_unnamed).then(|| named_after(&token.name).to_string());
-        Some(Credential {
-            // The token of a volume may be made for another worker.
-            name: guess.clone().filter(|_| !is_volume),
-            guess,
-            ..Credential::new(
-                CredentialId::Token(parse_token_id(&token.id)?),
-                "token",
-                &token.id,
-                &token.name,
-                role,
-            )
-        })
+            || matches!(
+                token.role,
+                TokenRole::WorkerInvitation { .. } | TokenRole::Restore | TokenRole::ShareLinks
+            );
+        let held = CredentialId::Token(parse_token_id(&token.id)?);
+        let mut credential = Credential::new(held, "token", &token.id, &token.name, role);
+        credential.view.role = token.role.clone();
+        credential.guess = (!is_unnamed).then(|| token.machine().to_string());
+        // The token of a volume may be made for another worker.
+        credential.name = credential.guess.clone().filter(|_| !is_volume);
+        Some(credential)
     }
 
     fn of_certificate(found: &CertificateView) -> Option<Credential> {
@@ -227,7 +224,7 @@ impl Inventory {
         {
             if let Some(name) = &credential.guess {
                 // No two workers have the same host name.
-                let is_volume = credential.view.name.starts_with(VOLUME_TOKEN);
+                let is_volume = credential.view.role.is_volume();
                 let is_worker = |one: &MachineView| is_volume && one.is("worker") && one.hosts.contains(name);
                 match list.0.iter().position(is_worker) {
                     Some(worker) => give(&mut list.0[worker], credential, false),
@@ -250,11 +247,7 @@ impl Inventory {
             if machine.names.is_empty() {
                 add(&mut machine.names, host);
             }
-            if !mount
-                .token
-                .as_ref()
-                .is_some_and(|token| token.name.starts_with(VOLUME_TOKEN))
-            {
+            if !mount.token.as_ref().is_some_and(|token| token.role.is_volume()) {
                 add(&mut machine.roles, "mount");
             }
             heard(machine, before(self.now, mount.silent_s));

@@ -62,9 +62,12 @@ async fn id_or_new(parts: &Components, given: Option<u32>) -> Result<u32, ApiErr
                 .into_iter()
                 .map(|(_, token)| token.scope.owner),
         );
-        for (id, _) in view.tokens().map_err(refusal)? {
-            owners.push(view.token_owner(id).map_err(refusal)?);
-        }
+        owners.extend(
+            view.tokens()
+                .map_err(refusal)?
+                .iter()
+                .map(|(_, token)| token.owner),
+        );
         in_use.extend(
             owners
                 .into_iter()

@@ -24,7 +24,7 @@ use utoipa_axum::routes;
 
 use super::{begin_addition, end_links_beyond_reach, id_or_new, new_user};
 use crate::admin::leader::confirmed_view;
-use crate::admin::provenance::Creator;
+use crate::admin::provenance::{self, Creator};
 use crate::admin::token_views::{all_tokens, last_use, link_view, live_links};
 use crate::admin::tokens::typed;
 use crate::admin::{RequestBody, Routes, Urls, blocking, parts, refusal};
@@ -154,7 +154,7 @@ async fn issue_link(
     let people = confirmed_view(parts).await?.people();
     let user = rules::user(&people, name)?;
     let (secret, issued) = (TokenText::with_id(user.account), parts.context.stamps.now());
-    creator.record(node, user.account).await?;
+    provenance::record(node, user.account, &creator.0).await?;
     update(&parts.context, &|people| {
         let password = &mut rules::user_mut(people, name)?.password;
         *password = Password {

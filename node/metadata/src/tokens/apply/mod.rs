@@ -2,4 +2,5 @@
 
 mod catalog;
 pub(crate) mod confinement;
+mod credentials;
 pub(crate) mod scopes;

@@ -18,6 +18,7 @@ use crate::fault::{Failure, StorageFault};
 use crate::quotas::apply::accounting::put_boundary;
 use crate::quotas::apply::links::may_have_stale_names;
 use crate::tables::ScopeRecord;
+use crate::tokens::credential::TokenReach;
 use crate::tokens::tables::{ScopeOrigin, ScopeOrigins, Scopes};
 
 /// Maximum number of earlier roots that a scope remembers. It gains one whenever it is deleted and restored.
@@ -97,11 +98,12 @@ pub(crate) fn rebind_scopes(
         origin.former_roots.truncate(FORMER_ROOTS_MAX);
         writer.put_origin(copy, origin);
         let tokens = writer.summary.scopes.tokens.clone();
-        for (id, token) in tokens.iter().filter(|(_, token)| token.scope.root == root) {
+        for (id, _) in tokens.iter().filter(|(_, token)| token.scope.root == root) {
             add_scope(transaction, copy)?;
-            let mut token = token.clone();
-            token.scope.root = copy;
-            transaction.writer.put_mount_token(*id, token);
+            let reach = TokenReach::Mount { root: copy };
+            transaction
+                .writer
+                .change_credential(*id, |credential| credential.reach = reach)?;
         }
         transaction.writer.restore_limits(copy, limits);
     }
