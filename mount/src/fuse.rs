@@ -62,13 +62,13 @@ use fuser::{
     ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId,
     SecurityContext, SetAttr, StatxMask, Whence, WriteFlags, XattrFlags,
 };
-use quorumfs_api::load::{ACTIVITY_ATTRIBUTE, SYNC_LISTENER_ATTRIBUTE};
 use quorumfs_proto::command::{AttributeChanges, FileRange, NewKind, Privileges};
 use quorumfs_proto::lock::{self, LockRange};
 use quorumfs_proto::permissions::{READ, SEARCH};
 use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::snapshot::{SnapshotAction, SnapshotId, SnapshotKind};
 use quorumfs_proto::{AclKind, Attributes, FsError, Name, SymlinkTarget};
+use quorumfs_reports::load::{ACTIVITY_ATTRIBUTE, SYNC_LISTENER_ATTRIBUTE};
 use quorumfs_runtime::processes::is_32_bit;
 
 use crate::quota_text;

@@ -7,10 +7,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorumfs_api::statistics::{
+use quorumfs_proto::measure::{CallCounter, Ending};
+use quorumfs_reports::statistics::{
     CacheStatistics, ClientStatistics, FailedTask, Latency, RequestStatistics, VerbStatistics,
 };
-use quorumfs_proto::measure::{CallCounter, Ending};
 use quorumfs_runtime::Tasks;
 
 /// The extended attribute of a mount's root that contains its statistics as JSON. It is not listed, so that

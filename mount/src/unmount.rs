@@ -41,7 +41,7 @@ pub(crate) const SHUTDOWN: &CStr = c"system.quorumfs.shutdown";
 /// Reading this attribute of any file or directory commits everything, including the data of open files. It
 /// leaves pending error reports to their applications, and ignores `timeout=`, because a timeout must not
 /// discard the data of other applications.
-pub(crate) const SYNC: &CStr = quorumfs_api::load::SYNC_ATTRIBUTE;
+pub(crate) const SYNC: &CStr = quorumfs_reports::load::SYNC_ATTRIBUTE;
 
 /// Time after which the user is told why the command is waiting.
 const NOTICE_AFTER: Duration = Duration::from_secs(5);

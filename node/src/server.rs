@@ -12,6 +12,7 @@ mod home_store;
 mod listeners;
 mod log_only;
 mod own_client;
+mod own_credential;
 mod reporting;
 mod shutdown;
 mod stores;

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorumfs_api::statistics::{ClientStatistics, RequestStatistics};
 use quorumfs_flow::Activity;
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::command::Predecessor;
@@ -16,6 +15,7 @@ use quorumfs_proto::{
     ChunkId, ClientRequest, ClientResponse, ClusterId, Command, FsError, InodeNumber, Operation, Outcome,
     Query, Refusal, Reply, RequestId, SessionId, SessionSecret, Timestamp, codec,
 };
+use quorumfs_reports::statistics::{ClientStatistics, RequestStatistics};
 use quorumfs_runtime::Tasks;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;

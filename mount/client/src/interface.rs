@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorumfs_api::statistics::RequestStatistics;
 use quorumfs_flow::Activity;
+use quorumfs_reports::statistics::RequestStatistics;
 
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::command::Predecessor;

@@ -7,9 +7,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorumfs_api::statistics::ClientStatistics;
 use quorumfs_proto::limits::{HELD_ASKED_MAX, KEEP_ALIVE_INTERVAL_MS};
 use quorumfs_proto::{ClientRequest, ClientResponse, Command, FsError, InodeNumber, Operation, Refusal};
+use quorumfs_reports::statistics::ClientStatistics;
 use quorumfs_wire::UnlinkedQuestion;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};

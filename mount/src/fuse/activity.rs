@@ -1,8 +1,8 @@
 //! Records which programs call the mount, and where, while somebody watches with `quorumfs top`.
 //!
-//! Reading the attribute [`quorumfs_api::load::ACTIVITY_ATTRIBUTE`] starts the recording, and each later read
-//! ends one period of it. It stops when the reads do, so a killed watcher leaves nothing running. While it is
-//! off, a call costs one atomic load.
+//! Reading the attribute [`quorumfs_reports::load::ACTIVITY_ATTRIBUTE`] starts the recording, and each later
+//! read ends one period of it. It stops when the reads do, so a killed watcher leaves nothing running. While
+//! it is off, a call costs one atomic load.
 //!
 //! The memory is bounded: once the table is full, calls are counted without their process and directory, and
 //! finally without their program. The caller checks who may read the attribute.
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use fuser::{INodeNo, Request};
 use parking_lot::Mutex;
-use quorumfs_api::load::{ACTIVITY_IDLE_S_MAX, ACTIVITY_PERIOD_S_MIN, Activity, Work};
+use quorumfs_reports::load::{ACTIVITY_IDLE_S_MAX, ACTIVITY_PERIOD_S_MIN, Activity, Work};
 
 use self::names::Names;
 use self::summary::{Program, Source, Usage};

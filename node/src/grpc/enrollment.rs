@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use super::connections::{connection_of, machine_of};
 use parking_lot::Mutex;
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_metadata::TokenId;
 use quorumfs_metadata::identities::{Credentials, Identities};
 use quorumfs_metadata::machines::CredentialId;
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::connections::ClientAddress;
-use quorumfs_node_gateway::files::error::ErrorCode;
 use quorumfs_node_shared::sightings;
 use quorumfs_proto::Sha256;
 use quorumfs_runtime::tls::issue::{CERTIFICATE_DAYS, Subject};

@@ -12,12 +12,12 @@ use tokio::sync::watch;
 use tracing::info;
 
 use quorumfs_node_cluster::config::Config;
-use quorumfs_node_cluster::membership::credential;
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::files::{ClientHandle, filesystem_options};
 use quorumfs_node_shared::node::Node;
 use quorumfs_runtime::{Step, StepResult};
 
+use super::own_credential;
 use crate::grpc::chunk_streams::ChunkStreams;
 
 /// Pause after a failed attempt to open the session.
@@ -86,7 +86,7 @@ async fn open_client(
     }
     let filesystem = Filesystem::new(connected.clone(), filesystem_options(), &context.tasks);
     client.send_replace(ClientHandle::Ready(filesystem));
-    credential::start(&context.tasks, &config.data, connected);
+    own_credential::start(&context.tasks, &config.data, connected);
     Ok(Step::Done)
 }
 
@@ -96,7 +96,7 @@ pub async fn close_session(directory: &Path, client: &watch::Receiver<ClientHand
         return;
     };
     match tokio::time::timeout(CLOSE_TIMEOUT, filesystem.cluster().close()).await {
-        Ok(()) => credential::forget(directory),
+        Ok(()) => own_credential::forget(directory),
         Err(_) => info!("cannot reach a leader to close this node's session; it will expire"),
     }
 }

@@ -1,10 +1,16 @@
-//! The body of an error response, and the errors that many routes have in common.
+//! Error responses: their codes, their body, and the errors that many routes have in common.
 //!
 //! A route lists such an error by name, and the comment of the error is its description in the OpenAPI
 //! document.
 
+mod codes;
+mod response;
+
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoResponses, ToSchema};
+
+pub use codes::ErrorCode;
+pub use response::ApiError;
 
 /// The body of the response to a failed request.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -16,6 +22,13 @@ pub struct ErrorBody {
     pub message: String,
     /// A suggested remedy, if there is one.
     pub hint: Option<String>,
+}
+
+impl ErrorBody {
+    /// Whether the response has `code`. The field is text, because a newer node may send an unknown code.
+    pub fn has_code(&self, code: ErrorCode) -> bool {
+        self.code == code.name()
+    }
 }
 
 /// The request is invalid

@@ -1,6 +1,6 @@
-//! The bodies of the REST API's requests and responses, shared by the node and the `quorumfs` command. No
-//! other crate derives OpenAPI schemas. The comments of the types and fields are the descriptions in
-//! `/openapi.json`.
+//! The paths, bodies and errors of the REST API, shared by the node and the `quorumfs` command. Only this
+//! crate and `quorumfs_reports` derive OpenAPI schemas. The comments of the types and fields are the
+//! descriptions in `/openapi.json`.
 //!
 //! The command must work with nodes of the previous and the next release, so:
 //!
@@ -23,21 +23,22 @@ pub mod healing;
 pub mod health;
 pub mod history;
 pub mod identities;
-pub mod load;
 pub mod machines;
 pub mod membership;
 pub mod metrics;
 pub mod nodes;
+pub mod path;
 pub mod people;
 pub mod restores;
 pub mod settings;
 pub mod snapshots;
-pub mod statistics;
 pub mod status;
 pub mod time;
 pub mod token_role;
 pub mod tradeoffs;
 pub mod transfer;
+
+pub use quorumfs_reports::{load, statistics, tasks};
 
 #[cfg(test)]
 mod tests;

@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 
 use quorumfs_proto::measure::HistogramSnapshot;
-use serde::{Deserialize, Serialize};
+use quorumfs_reports::tasks::TaskReport;
+use serde::{Deserialize, Serialize, Serializer};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::health::{ClusterState, Survival};
 use crate::load::MountRates;
 use crate::nodes::DiskSummary;
-use crate::statistics::{ClientStatistics, Latency, LinkStatistics, as_latency};
-use crate::status::{ClusterSpace, StatusRole, TaskReport};
+use crate::statistics::{ClientStatistics, Latency, LinkStatistics};
+use crate::status::{ClusterSpace, StatusRole};
 
 /// Prefix of the description of a session that carries REST requests; all others are mounts.
 pub const REST_DESCRIPTION: &str = "REST of node";
@@ -497,4 +498,9 @@ pub struct S3Row {
     #[serde(serialize_with = "as_latency")]
     #[schema(value_type = Latency)]
     pub latency: HistogramSnapshot,
+}
+
+/// Serializes durations as their [`Latency`].
+fn as_latency<S: Serializer>(durations: &HistogramSnapshot, serializer: S) -> Result<S::Ok, S::Error> {
+    Latency::of(durations).serialize(serializer)
 }

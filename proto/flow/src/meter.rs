@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorumfs_api::statistics::LinkStatistics;
+use quorumfs_reports::statistics::LinkStatistics;
 use tokio::time::Instant;
 
 use crate::BULK_BYTES_MIN;

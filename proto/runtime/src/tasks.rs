@@ -16,7 +16,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorumfs_api::status::TaskReport;
+use quorumfs_reports::tasks::TaskReport;
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::error;
@@ -25,7 +25,7 @@ use crate::attribution;
 use crate::retry::Backoff;
 use crate::wall_clock::unix_ms;
 
-pub use quorumfs_api::status::TaskState;
+pub use quorumfs_reports::tasks::TaskState;
 
 /// Pause between the first failure and the restart; doubled with each further failure.
 const PAUSE_MIN: Duration = Duration::from_millis(100);

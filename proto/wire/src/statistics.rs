@@ -1,7 +1,7 @@
 //! Conversions of the statistics of a client to and from messages.
 
-use quorumfs_api::load::MountRates;
-use quorumfs_api::statistics::{
+use quorumfs_reports::load::MountRates;
+use quorumfs_reports::statistics::{
     CacheStatistics, ClientStatistics, FailedTask, Latency, LinkStatistics, RequestStatistics, VerbStatistics,
 };
 

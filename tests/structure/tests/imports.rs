@@ -45,7 +45,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "proto/api/src",
-        "metrics status health nodes snapshots files statistics time fields",
+        "metrics status health nodes snapshots files time fields",
     ),
 ];
 

@@ -17,10 +17,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
-use quorumfs_api::statistics::CacheStatistics;
 use quorumfs_client::ChunkPart;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{ChunkId, Extent, FsError, InodeNumber};
+use quorumfs_reports::statistics::CacheStatistics;
 
 use super::chunk_span::{CHUNK_SPAN_BYTES, Gathered, parts_of};
 use crate::readahead::{FETCH_BYTES, HEAD_BYTES, Pattern};

@@ -14,10 +14,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use quorumfs_api::load::location_and_version;
 use quorumfs_client::{Client, ClientOptions, ConnectError};
 use quorumfs_proto::command::Predecessor;
 use quorumfs_proto::{FsError, InodeNumber, MountId, MountOrigin};
+use quorumfs_reports::load::location_and_version;
 use quorumfs_runtime::saved_queues::SavedQueue;
 use quorumfs_runtime::{Tasks, blocking};
 use tokio::sync::Notify;

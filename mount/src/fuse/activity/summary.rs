@@ -6,8 +6,8 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use fuser::INodeNo;
-use quorumfs_api::load::{Activity, PathActivity, ProgramActivity, Work};
 use quorumfs_proto::limits::XATTR_VALUE_BYTES_MAX;
+use quorumfs_reports::load::{Activity, PathActivity, ProgramActivity, Work};
 
 use super::names::Names;
 

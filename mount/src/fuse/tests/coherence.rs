@@ -1,6 +1,6 @@
 //! The kernel's caches match the file: pages, names and attributes under changes of this mount and others.
 
-use quorumfs_api::statistics::ClientStatistics;
+use quorumfs_reports::statistics::ClientStatistics;
 
 use super::*;
 

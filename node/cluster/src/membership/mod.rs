@@ -2,7 +2,6 @@
 
 pub mod bootstrap;
 pub mod changes;
-pub mod credential;
 pub mod features;
 pub mod first_layout;
 pub mod formats;

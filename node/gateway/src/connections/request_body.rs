@@ -8,11 +8,12 @@ use std::time::Duration;
 use axum::body::Body;
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
+use quorumfs_api::errors::ApiError;
 use tokio::time::Sleep;
 
 /// The client stopped sending the request body.
 #[derive(Debug, thiserror::Error)]
-#[error("timed out waiting for the request body")]
+#[error("{}", ApiError::body_timeout())]
 pub struct BodyTimeout;
 
 impl BodyTimeout {

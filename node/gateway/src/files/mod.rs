@@ -8,7 +8,6 @@ pub(crate) mod access;
 pub(crate) mod budget;
 pub mod buffered;
 pub(crate) mod chunk_buffers;
-pub(crate) mod codes;
 pub(crate) mod conditional;
 pub(crate) mod content;
 pub(crate) mod copying;
@@ -22,7 +21,6 @@ pub(crate) mod media;
 pub(crate) mod omitted;
 pub mod origin;
 pub(crate) mod pairs;
-pub mod path;
 pub(crate) mod range;
 mod rights;
 mod sorted_keys;
@@ -61,6 +59,7 @@ use upload_order::UploadOrder;
 use upload_turns::UploadTurns;
 
 pub use access::{MountCertificate, Unprivileged};
+pub use quorumfs_api::path;
 pub use rights::{Actor, Reach, Rights, Validity};
 
 /// Default time for which a request waits for a quorum.

@@ -11,7 +11,11 @@ use crate::files::error::{ApiError, CallError, ErrorCode};
 
 impl From<S3Error> for ApiError {
     fn from(error: S3Error) -> ApiError {
-        let mut carrier = ErrorCode::S3(error.code).because(error.message);
+        let code = ErrorCode::S3 {
+            name: error.code.name(),
+            status: error.code.status(),
+        };
+        let mut carrier = code.because(error.message);
         carrier.headers = error.headers;
         carrier
     }
@@ -20,7 +24,7 @@ impl From<S3Error> for ApiError {
 impl From<ApiError> for S3Error {
     fn from(error: ApiError) -> S3Error {
         let code = match (error.status, error.code) {
-            (_, ErrorCode::S3(code)) => code,
+            (_, ErrorCode::S3 { name, .. }) => Code::named(name).unwrap_or(Code::InternalError),
             (_, ErrorCode::IncompleteBody | ErrorCode::LengthMismatch) => Code::IncompleteBody,
             (_, ErrorCode::NameTooLong) => Code::KeyTooLongError,
             (_, ErrorCode::QuotaExceeded) => Code::QuotaExceeded,

@@ -3,8 +3,8 @@
 //! Invariant: the cluster issues no certificate that it cannot list. A renewal adds to the provenance of a
 //! key, and never replaces it.
 
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_metadata::identities::{CertificateRecord, Credentials, Identities, Provenance};
-use quorumfs_node_gateway::files::error::ErrorCode;
 use quorumfs_proto::Timestamp;
 use quorumfs_runtime::tls::issue::Subject;
 use quorumfs_runtime::tls::{Certificates, certificates_in};

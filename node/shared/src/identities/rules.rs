@@ -10,9 +10,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_metadata::identities::{Authority, Identities, InvitationRecord, NodeKeys, Rotation, Stage};
 use quorumfs_metadata::{ClusterKey, TokenId};
-use quorumfs_node_gateway::files::error::ErrorCode;
 use quorumfs_proto::{Member, NodeId, Sha256, Timestamp};
 use quorumfs_runtime::tls::issue::new_authority;
 use quorumfs_runtime::tls::{CertificateFacts, Fingerprint, fingerprints_in};

@@ -7,10 +7,10 @@ pub mod rules;
 
 use std::time::Duration;
 
+use quorumfs_api::errors::{ApiError, ErrorCode};
 use quorumfs_metadata::people::People;
 use quorumfs_node_cluster::administration::{AdminError, AdminRequest, ask_leader};
 use quorumfs_node_cluster::replication::Context;
-use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_proto::FsError;
 use quorumfs_runtime::Retry;
 

@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use quorumfs_api::errors::{ApiError, ErrorCode};
+use quorumfs_api::path::{display, joined};
 use quorumfs_metadata::TokenId;
 use quorumfs_metadata::people::{Group, Holding, People, USER_TOKENS_MAX, User};
-use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
-use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_proto::{FsError, Name};
 
 /// The IDs that are chosen automatically. They begin above those of the first local users of a machine, and

@@ -11,7 +11,8 @@ use quorumfs_api::metrics::{
     Throughput,
 };
 use quorumfs_api::statistics::Latency;
-use quorumfs_api::status::{StatusRole, TaskReport};
+use quorumfs_api::status::StatusRole;
+use quorumfs_api::tasks::TaskReport;
 use quorumfs_consensus::{Consensus, Role};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_cluster::replication::space::SpaceMonitor;

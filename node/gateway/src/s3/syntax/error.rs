@@ -4,8 +4,8 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderName, HeaderValue};
 use axum::response::{IntoResponse, Response};
 
+pub use super::codes::Code;
 use crate::dav::syntax::xml::escaped;
-pub use crate::files::codes::S3Code as Code;
 
 /// The beginning of every XML response.
 pub const DECLARATION: &str = "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n";

@@ -8,6 +8,7 @@ pub mod access_settings;
 pub mod address;
 pub mod checksums;
 pub mod chunked;
+mod codes;
 mod control_characters;
 pub mod cors;
 mod crc;

@@ -10,13 +10,13 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_e
 use quorumfs_proto::limits::NAME_BYTES_MAX;
 use quorumfs_proto::{FsError, Name};
 
-use super::error::{ApiError, ErrorCode};
+use crate::errors::{ApiError, ErrorCode};
 
 /// The maximum length of a decoded path (Linux's PATH_MAX).
 const PATH_BYTES_MAX: usize = 4096;
 
 /// Bytes that are percent-encoded in a component: all but the unreserved characters of RFC 3986, section 2.3.
-pub(crate) const COMPONENT: &AsciiSet = &NON_ALPHANUMERIC
+pub const COMPONENT: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
@@ -63,13 +63,13 @@ impl From<PathError> for ApiError {
 
 /// The path of a file, with at least one name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct FilePath {
+pub struct FilePath {
     names: Vec<Name>,
 }
 
 impl FilePath {
     /// Parses the part of a URL after `/upload/` or `/download/`.
-    pub(crate) fn from_url(encoded: &str) -> Result<FilePath, PathError> {
+    pub fn from_url(encoded: &str) -> Result<FilePath, PathError> {
         if encoded.is_empty() {
             return Err(PathError::Empty);
         }
@@ -88,27 +88,28 @@ impl FilePath {
     }
 
     /// Creates a path from its components. Returns `None` if there are none.
-    pub(crate) fn from_names(names: Vec<Name>) -> Option<FilePath> {
+    pub fn from_names(names: Vec<Name>) -> Option<FilePath> {
         (!names.is_empty()).then_some(FilePath { names })
     }
 
     /// Returns all names, starting at the root.
-    pub(crate) fn names(&self) -> &[Name] {
+    pub fn names(&self) -> &[Name] {
         &self.names
     }
 
     /// Splits the path into the components of its parent directory and its final component.
-    pub(crate) fn split(&self) -> (&[Name], &Name) {
+    pub fn split(&self) -> (&[Name], &Name) {
         let (last, parents) = self.names.split_last().expect("a path has one name at least");
         (parents, last)
     }
 
-    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+    /// Returns the names, joined with `/`.
+    pub fn to_bytes(&self) -> Vec<u8> {
         joined(&self.names)
     }
 
     /// Returns the path for a URL.
-    pub(crate) fn encoded(&self) -> String {
+    pub fn encoded(&self) -> String {
         encode_path(&self.to_bytes())
     }
 }
@@ -129,7 +130,7 @@ pub fn joined(names: &[Name]) -> Vec<u8> {
 }
 
 /// Returns the path of `name` in `directory`, which is empty for the root.
-pub(crate) fn child_path(directory: &[u8], name: &Name) -> Vec<u8> {
+pub fn child_path(directory: &[u8], name: &Name) -> Vec<u8> {
     match directory {
         [] => name.as_bytes().to_vec(),
         _ => [directory, b"/", name.as_bytes()].concat(),
@@ -152,7 +153,7 @@ pub struct ListPrefix {
     /// The complete components.
     pub directory: Vec<Name>,
     /// The beginning of the next component; may be empty.
-    pub(crate) partial: Bytes,
+    pub partial: Bytes,
 }
 
 impl ListPrefix {
@@ -179,7 +180,7 @@ impl ListPrefix {
 }
 
 /// Decodes `%xx`; an invalid escape is an error.
-pub(crate) fn percent_decoded(text: &str) -> Result<Vec<u8>, PathError> {
+pub fn percent_decoded(text: &str) -> Result<Vec<u8>, PathError> {
     let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     if !text.split('%').skip(1).all(is_escape) {
         return Err(PathError::BadEscape);
@@ -188,7 +189,7 @@ pub(crate) fn percent_decoded(text: &str) -> Result<Vec<u8>, PathError> {
 }
 
 /// Decodes the value of a parameter in a query. HTML forms encode a space as '+'.
-pub(crate) fn query_value(text: &str) -> Result<Vec<u8>, PathError> {
+pub fn query_value(text: &str) -> Result<Vec<u8>, PathError> {
     percent_decoded(&text.replace('+', "%20"))
 }
 

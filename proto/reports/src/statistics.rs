@@ -1,7 +1,7 @@
 //! Client statistics. A mount shows them to its users and sends them to the leader with its keep-alives.
 
 use quorumfs_proto::measure::HistogramSnapshot;
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 const NANOS_PER_MICRO: u64 = 1_000;
@@ -139,14 +139,6 @@ impl Latency {
             max_us: micros(durations.max()),
         }
     }
-}
-
-/// Serializes durations as their [`Latency`].
-pub(crate) fn as_latency<S: Serializer>(
-    durations: &HistogramSnapshot,
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
-    Latency::of(durations).serialize(serializer)
 }
 
 #[cfg(test)]
