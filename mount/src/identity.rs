@@ -8,15 +8,23 @@ use std::path::Path;
 use std::{fs, io};
 
 use anyhow::Context as _;
-use quorumfs_proto::{MountId, MountOrigin};
+use quorumfs_proto::{MountId, MountOrigin, SessionClient};
 use quorumfs_runtime::atomic_file::{self, PRIVATE};
 use quorumfs_runtime::this_machine;
 
 /// The identity of a mount, and its origin if this machine has an ID.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Identity {
-    pub(crate) mount: MountId,
-    pub(crate) origin: Option<MountOrigin>,
+    mount: MountId,
+    origin: Option<MountOrigin>,
+}
+
+impl Identity {
+    /// Returns what the mount at `mount_point` tells the cluster about itself.
+    pub(crate) fn at(self, mount_point: &Path) -> SessionClient {
+        let host = this_machine::host_name().unwrap_or_else(|_| "unknown host".to_owned());
+        SessionClient::mount(self.mount, self.origin, &host, mount_point)
+    }
 }
 
 /// Returns the identity in `file`, which is created if necessary, or else a new one.

@@ -210,8 +210,10 @@ fn announce_unmount(directory: &Path) -> io::Result<()> {
         return Ok(());
     }
     match read(LEAVING_UNCHECKED) {
-        // The mount process is older, or serves only its owner.
-        Err(Errno::EOPNOTSUPP | Errno::ENODATA | Errno::EACCES) => {
+        // This is no QuorumFS mount, so there is nothing to commit.
+        Err(Errno::EOPNOTSUPP | Errno::ENODATA) => Ok(()),
+        // The mount serves only its owner.
+        Err(Errno::EACCES) => {
             match read_attributes(directory, &[LEAVING]) {
                 // The mounted directory or snapshot was deleted.
                 Err(error) if error.kind() == io::ErrorKind::StaleNetworkFileHandle => Ok(()),
@@ -228,15 +230,7 @@ fn read_attributes(directory: &Path, attributes: &[&CStr]) -> io::Result<()> {
             // SAFETY: the name ends with NUL, and with a size of 0 nothing is written.
             let read =
                 unsafe { libc::fgetxattr(root.as_raw_fd(), attribute.as_ptr(), std::ptr::null_mut(), 0) };
-            match Errno::result(read) {
-                Ok(_) => Ok(()),
-                Err(errno @ (Errno::EIO | Errno::ENOSPC | Errno::EDQUOT | Errno::ECONNABORTED)) => {
-                    Err(errno.into())
-                }
-                // An older mount process does not know the attribute, and reports failures through fsync
-                // instead.
-                Err(_) => root.sync_all(),
-            }
+            Ok(Errno::result(read).map(drop)?)
         }),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => sync_as_owner(directory)
             .unwrap_or_else(|| {

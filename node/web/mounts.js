@@ -3,7 +3,7 @@
 
 import { html, useEffect, useState } from './preact.js';
 import { FormDialog } from './widgets.js';
-import { bytes, call, capitalized, duration, get, number, permitted } from './node.js';
+import { bytes, call, duration, get, number, permitted } from './node.js';
 
 const REFRESH_MS = 2000, HIDDEN_REFRESH_MS = 10000, TIMEOUT_MS = 15000;
 /** A mount that has been silent for this long has missed a keep-alive. */
@@ -13,8 +13,7 @@ const SILENT_S_MIN = 10;
  * @typedef {{ id: string, name: string, scope: string, directory: string, owner: string | null }} Token
  * @typedef {{ calls_per_s: number, requests_per_s: number | null, read_bytes_per_s: number, written_bytes_per_s: number }} Rates
  * @typedef {{ session: string, location: string, version: string | null, address: string | null, token: Token | null, silent_s: number,
- *   state: string, read_bytes: number | null, written_bytes: number | null, rates: Rates | null, locked_files: number,
- *   warning: string | null }} Mount
+ *   state: string, read_bytes: number | null, written_bytes: number | null, rates: Rates | null, locked_files: number }} Mount
  */
 
 /**
@@ -84,8 +83,7 @@ const Row = ({ mount, onEvict, onFence }) => html`<tr>
   <td class="text"><bdi>${mount.location}</bdi>
     <small class="soft">${[mount.address, mount.version && `version ${mount.version}`].filter(Boolean).join(', ')}</small>
     ${mount.read_bytes !== null && html`<small class="soft">${bytes(mount.read_bytes)} read, ${bytes(mount.written_bytes)} written</small>`}
-    <${State} mount=${mount} />
-    ${mount.warning && html`<small class="bad">${capitalized(mount.warning)}</small>`}</td>
+    <${State} mount=${mount} /></td>
   <td class="text"><${Scope} token=${mount.token} /></td>
   ${rateCells([mount])}
   <td class="number" data-heading="Locked files">${number(mount.locked_files)}</td>

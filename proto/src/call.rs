@@ -40,7 +40,7 @@ pub enum ClientRequest {
     OpenSessionWithKey {
         /// Random ID chosen by the client.
         session: SessionId,
-        /// Human-readable description: host, process, mount point.
+        /// [`crate::SessionClient::description`]. The other fields of the client are in the call's envelope.
         description: String,
         /// Random secret chosen by the client.
         secret: SessionSecret,

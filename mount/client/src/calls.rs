@@ -16,7 +16,8 @@ use futures::future::OptionFuture;
 use quorumfs_proto::codec;
 use quorumfs_proto::lease::{Recall, RecallScope, Tenure};
 use quorumfs_proto::{
-    ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, SessionId, Timestamp, level, limits,
+    ClientRequest, ClientResponse, FsError, InodeNumber, Refusal, SessionClient, SessionId, SessionSecret,
+    Timestamp, level, limits,
 };
 use quorumfs_wire::calls::{ReplyStream, with_notices};
 use quorumfs_wire::{CallRequest, CallResponse, ClientStatistics, UnlinkedQuestion};
@@ -353,6 +354,28 @@ impl LeaderLink<Calls> {
             trust.learn(response.authority);
         }
         Some(decision)
+    }
+
+    /// Like [`LeaderLink::execute`], for the call that opens a session.
+    pub(crate) async fn open_session(
+        &self,
+        session: SessionId,
+        secret: SessionSecret,
+        client: &SessionClient,
+    ) -> Option<ClientResponse> {
+        let call = ClientRequest::OpenSessionWithKey {
+            session,
+            description: client.description.clone(),
+            secret,
+        };
+        let request = CallRequest {
+            call: codec::encode(&call),
+            client: Some(Box::new(client.into())),
+            ..CallRequest::default()
+        };
+        let (response, ..) = self.call(request).await?;
+        self.cluster().decisions.advance();
+        Some(decode(&response.reply))
     }
 
     /// Whether the cluster's feature level is below [`level::OLDEST`], or its nodes are too old to state it.

@@ -105,7 +105,7 @@ impl ChunkWriter {
         let room = self.window.admit(chunk.payload().len()).await;
         let cluster = self.bulk.cluster();
         // A node hashes the chunks of a mount token anyway. The CRCs protect them on their way.
-        if !(cluster.connector().has_token() && cluster.nodes(|nodes| nodes.returns_digests)) {
+        if !cluster.connector().has_token() {
             self.checksums.compute(chunk).await;
         }
         let transfer = cluster.uploads.begin(chunk.payload().len());

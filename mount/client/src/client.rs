@@ -13,7 +13,7 @@ use quorumfs_proto::lease::{WriteLease, WriteTerms};
 use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{
     ChunkId, ClientRequest, ClientResponse, ClusterId, Command, FsError, InodeNumber, Operation, Outcome,
-    Query, Refusal, Reply, RequestId, SessionId, SessionSecret, Timestamp, codec,
+    Query, Refusal, Reply, RequestId, SessionClient, SessionId, SessionSecret, Timestamp, codec,
 };
 use quorumfs_reports::statistics::{ClientStatistics, RequestStatistics};
 use quorumfs_runtime::Tasks;
@@ -152,7 +152,7 @@ impl Client {
         };
         let open = async {
             tokio::select! {
-                opened = open_first_session(&calls, options.description) => opened,
+                opened = open_first_session(&calls, options.client) => opened,
                 address = demands_tls => Err(ConnectError::NeedsTls(address)),
             }
         };
@@ -613,9 +613,9 @@ impl crate::interface::Cluster for Client {
 /// Opens the first session, unless the cluster is too old. Nothing else in a client checks a feature level.
 async fn open_first_session(
     calls: &LeaderLink<Calls>,
-    description: String,
+    client: SessionClient,
 ) -> Result<Sessions, ConnectError> {
-    let opened = Sessions::open(calls, description).await;
+    let opened = Sessions::open(calls, client).await;
     if calls.is_cluster_too_old().await {
         if let Ok(sessions) = opened {
             let session = sessions.current().session;

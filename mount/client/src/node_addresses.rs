@@ -41,8 +41,6 @@ pub(crate) struct NodeAddresses {
     groups: KnownGroups,
     allows_relays: bool,
     allows_own_relay: bool,
-    /// Whether the nodes compute the SHA-256 of the chunks of a client with a mount token.
-    pub(crate) returns_digests: bool,
 }
 
 impl NodeAddresses {
@@ -226,7 +224,6 @@ impl NodeAddresses {
         };
         self.allows_relays = view.allows_relays;
         self.allows_own_relay = view.allows_own_relay;
-        self.returns_digests = view.returns_digests;
     }
 
     /// Adopts the changes of placement groups that the leader has sent.

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorumfs_proto::SessionClient;
 use quorumfs_runtime::Tasks;
 use quorumfs_runtime::tls::Certificates;
 use quorumfs_wire::mount_token::MountToken;
@@ -37,8 +38,8 @@ pub struct ClientOptions {
     pub cluster: Option<quorumfs_proto::ClusterId>,
     /// The node in whose process the client runs, if any.
     pub own_node: Option<Arc<dyn OwnNode>>,
-    /// Description for administrators: host, process, mount point.
-    pub description: String,
+    /// What the client tells the cluster about itself.
+    pub client: SessionClient,
     /// Maximum time of a call, after which it fails with [`quorumfs_proto::FsError::TimedOut`]; `None` means
     /// no limit (P6). For the transfer of a chunk it is the maximum time without progress.
     pub call_timeout: Option<Duration>,
@@ -69,7 +70,7 @@ impl Default for ClientOptions {
             address_file: None,
             cluster: None,
             own_node: None,
-            description: String::new(),
+            client: SessionClient::default(),
             call_timeout: None,
             connect_timeout: Duration::from_millis(CONNECT_TIMEOUT_MS),
             waits: None,
@@ -106,7 +107,7 @@ pub enum ConnectError {
     /// The cluster does not accept the client's token, or requires one.
     #[error("{0}")]
     Denied(String),
-    /// The identity in the client's description is fenced.
+    /// The client's identity or machine is fenced.
     #[error("{FENCED}")]
     Fenced,
     /// The cluster's feature level is below [`quorumfs_proto::level::OLDEST`].

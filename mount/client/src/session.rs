@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use quorumfs_proto::command::Predecessor;
-use quorumfs_proto::{ClientRequest, ClientResponse, FsError, Refusal, SessionId, SessionSecret, Sha256};
+use quorumfs_proto::{ClientResponse, FsError, Refusal, SessionClient, SessionId, SessionSecret, Sha256};
 use tokio::sync::{SetOnce, watch};
 
 use crate::calls::{Calls, describe_reply};
@@ -50,7 +50,7 @@ impl Epoch {
 /// The consecutive sessions of one client.
 #[derive(Debug)]
 pub(crate) struct Sessions {
-    description: String,
+    client: SessionClient,
     current: watch::Sender<Arc<Epoch>>,
     /// The sessions that are not known to be resumed, and the newest one, which may not be current yet.
     line: Mutex<(Vec<Predecessor>, Arc<Epoch>)>,
@@ -65,12 +65,12 @@ impl Sessions {
     /// The reason that the leader gave, or `None` if the client is being closed.
     pub(crate) async fn open(
         calls: &LeaderLink<Calls>,
-        description: String,
+        client: SessionClient,
     ) -> Result<Sessions, Option<String>> {
-        let epoch = open_new(calls, &description, 1).await?;
+        let epoch = open_new(calls, &client, 1).await?;
         tracing::info!(session = %epoch.session, "opened a session");
         Ok(Sessions {
-            description,
+            client,
             line: Mutex::new((Vec::new(), epoch.clone())),
             current: watch::Sender::new(epoch),
             is_closing: AtomicBool::new(false),
@@ -116,7 +116,7 @@ impl Sessions {
     /// As [`Sessions::open`].
     pub(crate) async fn open_next(&self, calls: &LeaderLink<Calls>) -> Result<Arc<Epoch>, Option<String>> {
         let generation = self.current().generation + 1;
-        let epoch = open_new(calls, &self.description, generation).await?;
+        let epoch = open_new(calls, &self.client, generation).await?;
         tracing::warn!(session = %epoch.session, generation, "opened a new session");
         let (earlier, newest) = &mut *self.line.lock();
         earlier.push(std::mem::replace(newest, epoch.clone()).as_predecessor());
@@ -147,18 +147,13 @@ impl Sessions {
 /// Opens a session with a random id and secret.
 async fn open_new(
     calls: &LeaderLink<Calls>,
-    description: &str,
+    client: &SessionClient,
     generation: u64,
 ) -> Result<Arc<Epoch>, Option<String>> {
     loop {
         let session = SessionId(rand::random_range(1..=u64::MAX));
         let secret = SessionSecret(rand::random());
-        let call = ClientRequest::OpenSessionWithKey {
-            session,
-            description: description.to_string(),
-            secret,
-        };
-        return match calls.execute(&call).await.ok_or(None)? {
+        return match calls.open_session(session, secret, client).await.ok_or(None)? {
             ClientResponse::Session(_) => {
                 calls.cluster().set_session(session, secret);
                 Ok(Arc::new(Epoch {

@@ -129,7 +129,7 @@ async fn build(
         mount_point: machine.mount_point.to_owned(),
         credential: machine.credential,
         cluster: client.cluster(),
-        description: options.description.clone(),
+        client: options.client.clone(),
     });
     let durability = choose_durability(&client, request, machine.misses_sync).await;
     let defaults = FsOptions::default();
@@ -224,18 +224,6 @@ fn start_heartbeat(filesystem: &Arc<Filesystem<Client>>, tasks: &Arc<Tasks>) {
             filesystem.note_running(Instant::now());
             Ok(Step::Idle)
         });
-}
-
-/// Returns the description of this mount that administrators see in the list of sessions.
-pub(super) fn description(mount_point: &Path, identity: crate::identity::Identity) -> String {
-    let host = quorumfs_runtime::this_machine::host_name().unwrap_or_else(|_| "unknown host".to_owned());
-    let location = format!("{host}:{}", mount_point.display());
-    identity.mount.describe(
-        &location,
-        env!("CARGO_PKG_VERSION"),
-        std::process::id(),
-        identity.origin,
-    )
 }
 
 /// Returns the directory `top` as it is in the snapshot `name`.

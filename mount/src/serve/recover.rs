@@ -6,7 +6,6 @@ use anyhow::Context as _;
 use quorumfs_client::{Client, ClientOptions};
 use quorumfs_text::{printable, quoted};
 
-use super::connect::description;
 use crate::connection_settings::Contact;
 use crate::options::MountRequest;
 
@@ -19,7 +18,7 @@ pub fn recover(request: &MountRequest, contact: Contact, queue: &Path) -> anyhow
         let contact = contact.complete(request).await?;
         let connecting = Client::connect(ClientOptions {
             addresses: contact.addresses,
-            description: description(&request.directory, contact.identity),
+            client: contact.identity.at(&request.directory),
             tls: contact.tls,
             token: contact.token,
             ..ClientOptions::default()

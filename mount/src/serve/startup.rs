@@ -19,9 +19,7 @@ use quorumfs_runtime::saved_queues;
 use tokio::sync::mpsc;
 
 use super::Service;
-use super::connect::{
-    Connected, ThisMachine, claim_root, connect, description, open_disk_cache, unless_silent,
-};
+use super::connect::{Connected, ThisMachine, claim_root, connect, open_disk_cache, unless_silent};
 use crate::connection_settings::{Contact, outside_mounts};
 use crate::daemon::Readiness;
 use crate::fuse::KernelSession;
@@ -157,7 +155,7 @@ impl Startup<'_> {
         let options = ClientOptions {
             addresses: contact.addresses,
             address_file,
-            description: description(mount_point.path(), contact.identity),
+            client: contact.identity.at(mount_point.path()),
             call_timeout: request.options.call_timeout,
             connect_timeout: request.mount_timeout,
             waits: Some(waits),

@@ -17,7 +17,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use quorumfs_api::load::location_and_version;
 use quorumfs_consensus::Observer as _;
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites};
@@ -441,8 +440,7 @@ impl LeaderCalls {
             .view()
             .session(session)
             .map_err(Refusal::unavailable)?;
-        let description = record.map(|record| record.description).unwrap_or_default();
-        let location = location_and_version(&description).0.to_string();
+        let location = record.map_or_default(|record| record.client.location());
         Ok(Some(FileUser {
             session,
             location,

@@ -118,7 +118,7 @@ async fn evict(
         leader
             .leases
             .evict(session, leader.context.metadata.position().index);
-        let description = view.session(session)?.map(|record| record.description);
+        let description = view.session(session)?.map(|record| record.client.description);
         if !had_leases {
             info!(%session, description, "a mount is silent; it validates its open files when it returns");
             return Ok(());

@@ -21,10 +21,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use futures::StreamExt as _;
 use parking_lot::Mutex;
-use quorumfs_api::metrics::Origin;
 use quorumfs_proto::limits::{HELD_ASKED_MAX, KEEP_ALIVE_INTERVAL_MS, SESSION_TIMEOUT_MS};
 use quorumfs_proto::settings::{ClusterSettings, Setting};
-use quorumfs_proto::{InodeNumber, Refusal, SessionId};
+use quorumfs_proto::{ClientKind, InodeNumber, Refusal, SessionId};
 use quorumfs_runtime::{Step, StepResult};
 use quorumfs_wire as wire;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -404,7 +403,7 @@ impl SessionTracker {
         }
         for (session, reason) in over {
             let record = view.session(session)?;
-            let description = record.map(|record| record.description).unwrap_or_default();
+            let description = record.map_or_default(|record| record.client.description);
             let ending = if reason == SILENT {
                 LogBody::ExpireSession { session }
             } else {
@@ -650,10 +649,8 @@ pub fn living_mounts(view: &View) -> Result<Vec<SessionId>, Failure> {
 
 /// Whether `session` exists and does not belong to a node.
 pub(crate) fn is_mount(view: &View, session: SessionId) -> Result<bool, Failure> {
-    let origin = view
-        .session(session)?
-        .map(|record| Origin::of_description(&record.description));
-    Ok(origin == Some(Origin::Mount) && !view.only_makes_content(session))
+    let kind = view.session(session)?.map(|record| record.client.kind);
+    Ok(kind.is_some_and(|kind| kind != ClientKind::Node) && !view.only_makes_content(session))
 }
 
 #[cfg(test)]

@@ -32,12 +32,14 @@ use quorumfs_flow::Activity;
 use quorumfs_proto::call::{Mutation, SessionState};
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::command::NameUse;
-use quorumfs_proto::limits::{HELD_ASKED_MAX, QUEUE_BYTES_MAX, SESSION_DESCRIPTION_BYTES_MAX};
+use quorumfs_proto::limits::{HELD_ASKED_MAX, QUEUE_BYTES_MAX};
 use quorumfs_proto::measure::Ending;
+use quorumfs_proto::session_client::sentence;
 use quorumfs_proto::{
     Chunk, ChunkBody, ChunkId, ClientResponse, Command, FsError, InodeNumber, Member, NodeId, Operation,
-    Refusal, SessionId,
+    Refusal, SessionClient, SessionId, level,
 };
+use quorumfs_wire::ClientFacts;
 use tracing::{debug, warn};
 
 use self::chain::{Head, Replicator};
@@ -355,26 +357,43 @@ impl WritePath {
         self.decide(Grant::FreeSpace, body, &[]).await
     }
 
-    /// Opens a session, and stores `key` to authenticate the session's client.
+    /// Returns the client that opens a session with this `description` and these `facts`, as the log will
+    /// show it. Below [`level::SESSION_FIELDS`] the log takes only the description, so the facts must not count.
+    pub fn client_of(&self, description: String, facts: Option<&ClientFacts>) -> SessionClient {
+        match facts.filter(|_| self.stores_session_fields()) {
+            Some(facts) => facts.with_description(description).bounded(),
+            None => sentence::parse(&SessionClient::other(&description).bounded().description),
+        }
+    }
+
+    fn stores_session_fields(&self) -> bool {
+        self.context.feature_level() >= level::SESSION_FIELDS
+    }
+
+    /// Opens a session for the result of [`WritePath::client_of`], and stores `key` to authenticate it.
     pub async fn open_session(
         &self,
         session: SessionId,
-        mut description: String,
+        client: SessionClient,
         key: SessionKey,
         token: Option<TokenId>,
     ) -> ClientResponse {
-        // Limit the length: the description must be stored even on a full disk.
-        description.truncate(description.floor_char_boundary(SESSION_DESCRIPTION_BYTES_MAX));
         let body = match token {
+            _ if self.stores_session_fields() => LogBody::OpenClientSession {
+                session,
+                client: Box::new(client),
+                key,
+                token,
+            },
             Some(token) => LogBody::OpenScopedSession {
                 session,
-                description,
+                description: client.description,
                 key,
                 token,
             },
             None => LogBody::OpenSessionWithKey {
                 session,
-                description,
+                description: client.description,
                 key,
             },
         };

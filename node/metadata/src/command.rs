@@ -11,8 +11,8 @@ use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{
-    ChunkId, Extent, FsError, InodeNumber, Machine, NewChunk, Outcome, RequestId, SessionId, Sha256,
-    Timestamp, level,
+    ChunkId, Extent, FsError, InodeNumber, Machine, NewChunk, Outcome, RequestId, SessionClient, SessionId,
+    Sha256, Timestamp, level,
 };
 use serde::{Deserialize, Serialize};
 
@@ -61,6 +61,7 @@ impl LogCommand {
             | LogBody::Relocate { .. }
             | LogBody::OpenSessionWithKey { .. }
             | LogBody::OpenContentSession { .. }
+            | LogBody::OpenClientSession { .. }
             | LogBody::UnlinkedReplies { .. }
             | LogBody::Reclaim { .. }
             | LogBody::FreeUnlinked { .. }
@@ -516,6 +517,19 @@ pub enum LogBody {
         /// A random key, which is stored if the cluster has none yet.
         cluster_key: ClusterKey,
     },
+    /// Like [`LogBody::OpenScopedSession`] or, without a token, [`LogBody::OpenSessionWithKey`], but the facts
+    /// of the client are fields. From [`level::SESSION_FIELDS`] on.
+    #[display("open session {session}")]
+    OpenClientSession {
+        /// Random ID chosen by the client.
+        session: SessionId,
+        /// What the client says about itself.
+        client: Box<SessionClient>,
+        /// The key with which the client proves its identity.
+        key: SessionKey,
+        /// The mount token that the client has presented.
+        token: Option<TokenId>,
+    },
 }
 
 impl LogBody {
@@ -525,6 +539,7 @@ impl LogBody {
         match self {
             LogBody::FreeUnlinked { .. } | LogBody::FreeFile { .. } => level::FULL_DISKS,
             LogBody::CreateCredential { .. } => level::CREDENTIALS,
+            LogBody::OpenClientSession { .. } => level::SESSION_FIELDS,
             LogBody::Call(_)
             | LogBody::OpenSession { .. }
             | LogBody::EndSession { .. }

@@ -438,25 +438,16 @@ impl Node {
         let own = self
             .parts()
             .and_then(|parts| parts.context.transport.certificates());
-        let own = own.map(|own| (format!("node {}", self.own.id.slot), own.ends_unix_s()));
-        let mounts = self.metrics.mounts.rows().into_iter();
-        let mounts = mounts.filter_map(|mount| {
-            Some((
-                format!("the {}", mount.description),
+        let node = format!("node {}", self.own.id.slot);
+        let own = own.and_then(|own| expiry_warning(&node, node.clone(), own.ends_unix_s()));
+        let mounts = self.metrics.mounts.rows().into_iter().filter_map(|mount| {
+            expiry_warning(
+                &format!("the {}", mount.description),
+                format!("the mount on {}", mount.location),
                 mount.certificate_expires_unix_s?,
-            ))
+            )
         });
-        let all = own.into_iter().chain(mounts);
-        let describe = |(holder, ends): (String, i64)| {
-            // A mount's description ends with its version and process, in parentheses.
-            let lasting = holder.rsplit_once(" (").map_or(&*holder, |(name, _)| name);
-            let end = wire::EndingCertificate {
-                holder: lasting.to_string(),
-                seconds_left: ends.saturating_sub((unix_ms() / 1000) as i64),
-            };
-            Some((format!("the certificate of {holder} {}", ending(ends)?), end))
-        };
-        all.filter_map(describe).collect()
+        own.into_iter().chain(mounts).collect()
     }
 
     /// Whether the cluster predates tokens and no token has been created since.
@@ -574,4 +565,16 @@ impl Node {
         self.warning()
             .unwrap_or_else(|| "the node is starting".to_string())
     }
+}
+
+/// Returns the warning about a certificate that needs renewal. `holder` names its holder in a way that outlasts
+/// restarts and upgrades, unlike `shown_holder`.
+fn expiry_warning(
+    shown_holder: &str,
+    holder: String,
+    ends_unix_s: i64,
+) -> Option<(String, wire::EndingCertificate)> {
+    let warning = format!("the certificate of {shown_holder} {}", ending(ends_unix_s)?);
+    let seconds_left = ends_unix_s.saturating_sub((unix_ms() / 1000) as i64);
+    Some((warning, wire::EndingCertificate { holder, seconds_left }))
 }

@@ -164,7 +164,6 @@ fn contacts(node: &Node, parts: &Components) -> Vec<MountContact> {
             session: session.0,
             address: address.map(|address| address.ip().to_canonical().to_string()),
             silent_s: silence.as_secs(),
-            description: report.map(|report| report.description.clone()),
             read_bytes: bytes_of("read"),
             written_bytes: bytes_of("write"),
             trust: parts.sessions.trust_of(session),

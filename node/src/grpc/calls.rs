@@ -6,14 +6,13 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorumfs_api::load::location_and_version;
 use quorumfs_api::metrics::Origin;
-use quorumfs_metadata::{Failure, SessionKey, TokenId, UnlinkedReply, View};
+use quorumfs_metadata::{Failure, TokenId, UnlinkedReply, View};
 use quorumfs_proto::call::SessionState;
 use quorumfs_proto::command::Signature;
 use quorumfs_proto::{
-    ClientRequest, ClientResponse, FsError, InodeNumber, Operation, Refusal, SessionId, Timestamp, codec,
-    level, release,
+    ClientKind, ClientRequest, ClientResponse, FsError, InodeNumber, Operation, Refusal, SessionClient,
+    SessionId, SessionSecret, Timestamp, codec, level, release,
 };
 use quorumfs_runtime::tls::fingerprints_in;
 use quorumfs_wire as wire;
@@ -77,9 +76,8 @@ pub(super) async fn answer(
     let began = Instant::now();
     let executed = async {
         let parts = node.ready().map_err(Refusal::unavailable)?;
-        if is_of_outdated_mount(&call, &request) {
-            let reason = release::refusal("this mount");
-            return Err(Refusal::Invalid { reason });
+        if is_of_outdated_mount(&request) {
+            return Err(outdated_mount());
         }
         if let Some(confinement) = &caller.confinement {
             admit_confined(parts, confinement, &call, &mut request)?;
@@ -133,7 +131,7 @@ pub(super) async fn answer(
             } else if let Some(statistics) = request.statistics {
                 metrics.mounts.heard(
                     session,
-                    description_of(node, session).unwrap_or_default(),
+                    client_of(node, session).unwrap_or_default(),
                     token_name_of(node, session),
                     statistics.into(),
                     request.certificate_ends_unix_s,
@@ -151,15 +149,20 @@ fn served_level(node: &Node) -> u32 {
     applied.max(level::OLDEST)
 }
 
-/// Whether `call` comes from a mount that is too old to be served. One that validates its files keeps the
-/// session that it has, so that it can still commit its changes.
-fn is_of_outdated_mount(call: &ClientRequest, request: &wire::CallRequest) -> bool {
-    match call {
-        ClientRequest::OpenSessionWithKey { description, .. } if description.starts_with("mount on ") => {
-            !release::is_supported(location_and_version(description).1)
-        }
-        _ => request.takes_leases && !request.validates_files,
-    }
+/// Whether `request` comes from a mount that is too old even to keep its session. One that validates its files
+/// keeps the session that it has, so that it can still commit its changes.
+fn is_of_outdated_mount(request: &wire::CallRequest) -> bool {
+    request.takes_leases && !request.validates_files
+}
+
+fn outdated_mount() -> Refusal {
+    let reason = release::refusal("this mount");
+    Refusal::Invalid { reason }
+}
+
+fn posing_as_node() -> Refusal {
+    let reason = String::from("a mount token does not permit a session like those of the nodes");
+    Refusal::Invalid { reason }
 }
 
 /// Checks that a mount token is still valid, and that its holder does not pose as one of the nodes' own
@@ -176,19 +179,13 @@ fn admit_confined(
     request.takes_write_leases &= !confinement.token.scope.is_read_only;
     // Otherwise the client could raise a warning in the cluster's status.
     request.certificate_ends_unix_s = None;
-    let poses_as_node = match call {
-        ClientRequest::OpenSessionWithKey {
-            session, description, ..
-        } => session.0 == 0 || Origin::of_description(description) != Origin::Mount,
+    match call {
         // See `View::only_makes_content`.
-        ClientRequest::UnlinkedReplies { through, .. } => *through == u64::MAX,
-        _ => false,
-    };
-    if poses_as_node {
-        let reason = String::from("a mount token does not permit a session like those of the nodes");
-        return Err(Refusal::Invalid { reason });
+        ClientRequest::UnlinkedReplies {
+            through: u64::MAX, ..
+        } => Err(posing_as_node()),
+        _ => Ok(()),
     }
-    Ok(())
 }
 
 /// Returns those of `inodes` that a client with this mount `token` may know of.
@@ -206,14 +203,14 @@ pub(super) fn origin_of(node: &Node, session: SessionId) -> Origin {
     // Peers do not send a session ID.
     node.metrics().origin(session, || match session.0 {
         0 => None,
-        _ => description_of(node, session),
+        _ => client_of(node, session).map(|client| client.kind),
     })
 }
 
-fn description_of(node: &Node, session: SessionId) -> Option<String> {
+fn client_of(node: &Node, session: SessionId) -> Option<SessionClient> {
     let view = node.parts()?.context.view();
     // Read errors are ignored here. The code that needs the data reports them.
-    Some(view.session(session).ok()??.description)
+    Some(view.session(session).ok()??.client)
 }
 
 fn token_name_of(node: &Node, session: SessionId) -> Option<String> {
@@ -306,16 +303,10 @@ impl Execution<'_> {
                 parts.leases.returned(session, number, &released);
                 Ok(ClientResponse::Session(SessionState::default()))
             }
-            ClientRequest::OpenSession { .. } => {
-                let reason = release::refusal("this mount");
-                Err(Refusal::Invalid { reason })
-            }
+            ClientRequest::OpenSession { .. } => Err(outdated_mount()),
             ClientRequest::OpenSessionWithKey {
                 description, secret, ..
-            } => {
-                self.open_session(description, stream.key_of_new(session, &secret))
-                    .await
-            }
+            } => self.open_session(description, &secret).await,
             ClientRequest::CloseSession { .. } => {
                 self.check_session().await?;
                 let ended = parts.write_path.close_session(session).await;
@@ -401,23 +392,37 @@ impl Execution<'_> {
         }))
     }
 
-    async fn open_session(&self, description: String, key: SessionKey) -> Result<ClientResponse, Refusal> {
+    async fn open_session(
+        &self,
+        description: String,
+        secret: &SessionSecret,
+    ) -> Result<ClientResponse, Refusal> {
         let Execution {
+            caller,
             parts,
             stream,
             session,
-            ..
+            request,
         } = *self;
+        let client = parts.write_path.client_of(description, request.client.as_deref());
+        let kind = client.kind;
+        if kind == ClientKind::Mount && !release::is_supported(client.version.as_deref()) {
+            return Err(outdated_mount());
+        }
+        if caller.confinement.is_some() && (session.0 == 0 || kind == ClientKind::Node) {
+            return Err(posing_as_node());
+        }
+        let key = stream.key_of_new(session, secret);
         parts.sessions.admit_new(session)?;
         // Enter the term before the session exists. It has no leases from an earlier leader, so calls should
         // not wait for it.
         parts.calls.enter_term().await?;
         let reply = parts
             .write_path
-            .open_session(session, description.clone(), key, stream.token())
+            .open_session(session, client, key, stream.token())
             .await;
         if matches!(reply, ClientResponse::Session(_)) {
-            self.caller.node.metrics().opened(session, &description);
+            caller.node.metrics().opened(session, kind);
             parts.sessions.note_call(session, stream);
         }
         Ok(reply)

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorumfs_api::metrics::REST_DESCRIPTION;
 use quorumfs_client::{Client, ClientOptions, ConnectError};
 use quorumfs_fs::Filesystem;
+use quorumfs_proto::SessionClient;
 use tokio::sync::watch;
 use tracing::info;
 
@@ -57,7 +57,7 @@ async fn open_client(
         // After a recovery, the other addresses may still serve the former cluster.
         cluster: Some(context.consensus.cluster()),
         own_node: Some(own),
-        description: format!("{REST_DESCRIPTION} {} at {}", config.slot, config.http),
+        client: SessionClient::node(config.slot, &config.http),
         call_timeout: Some(timeout),
         connect_timeout: timeout,
         tls: context.transport.certificates(),

@@ -228,6 +228,14 @@ pub struct MountView {
     pub state: MountState,
     /// `HOST:MOUNTPOINT`, or the description of a client that does not follow this form.
     pub location: String,
+    /// The host name of its machine; null if it reports none.
+    #[serde(default)]
+    #[schema(required)]
+    pub host: Option<String>,
+    /// Its directory on that machine; null if it reports none.
+    #[serde(default)]
+    #[schema(required)]
+    pub mount_point: Option<String>,
     /// The ID of its machine; null if it reports none.
     pub machine: Option<String>,
     /// The version of the mount; null if it reports none.
@@ -255,14 +263,15 @@ pub struct MountView {
     pub authorities: Vec<String>,
     /// The CA that has issued its client certificate, in the same form; null if it reports no certificate.
     pub certificate_authority: Option<String>,
-    /// A problem with the mount, and its remedy.
+    /// Always null, because nodes refuse the outdated mounts of which they used to warn.
     pub warning: Option<String>,
 }
 
 impl MountView {
-    /// Returns the host name in its location.
+    /// Returns its host name, also in the response of a node of 0.6.0, which has only the location.
     pub fn host(&self) -> Option<&str> {
-        Some(self.location.split_once(':')?.0)
+        let in_location = quorumfs_proto::session_client::sentence::split_location(&self.location).0;
+        self.host.as_deref().or(in_location)
     }
 }
 

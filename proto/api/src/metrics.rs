@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quorumfs_proto::ClientKind;
 use quorumfs_proto::measure::HistogramSnapshot;
 use quorumfs_reports::tasks::TaskReport;
 use serde::{Deserialize, Serialize, Serializer};
@@ -12,9 +13,6 @@ use crate::load::MountRates;
 use crate::nodes::DiskSummary;
 use crate::statistics::{ClientStatistics, Latency, LinkStatistics};
 use crate::status::{ClusterSpace, StatusRole};
-
-/// Prefix of the description of a session that carries REST requests; all others are mounts.
-pub const REST_DESCRIPTION: &str = "REST of node";
 
 /// The counters of a node since it started. Durations are in microseconds.
 #[derive(Clone, Debug, Serialize, ToSchema)]
@@ -385,12 +383,11 @@ impl Origin {
         }
     }
 
-    /// Derives the origin from a session's description.
-    pub fn of_description(description: &str) -> Origin {
-        if description.starts_with(REST_DESCRIPTION) {
-            Origin::Rest
-        } else {
-            Origin::Mount
+    /// Returns the origin of the operations of a client.
+    pub fn of(kind: ClientKind) -> Origin {
+        match kind {
+            ClientKind::Node => Origin::Rest,
+            ClientKind::Mount | ClientKind::Other => Origin::Mount,
         }
     }
 }
@@ -400,8 +397,16 @@ impl Origin {
 pub struct MountRow {
     /// The mount's session, in hexadecimal.
     pub session: String,
-    /// Host, directory and process.
+    /// Host, directory and process, for people.
     pub description: String,
+    /// `HOST:MOUNTPOINT`, or the description of a client without a mount point.
+    pub location: String,
+    /// The host name of its machine; null if it reports none.
+    pub host: Option<String>,
+    /// Its directory on that machine; null if it reports none.
+    pub mount_point: Option<String>,
+    /// The version of the mount; null if it reports none.
+    pub version: Option<String>,
     /// Age of the report, in milliseconds.
     pub age_ms: u64,
     /// When the mount's certificate expires, in seconds since 1970; null without TLS.

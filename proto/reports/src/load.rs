@@ -77,16 +77,6 @@ impl Add for MountRates {
     }
 }
 
-/// Splits `mount on HOST:PATH (version VERSION, process ID)`, which is how released mounts describe
-/// themselves.
-pub fn location_and_version(description: &str) -> (&str, Option<&str>) {
-    let rest = description.strip_prefix("mount on ").unwrap_or(description);
-    match rest.rsplit_once(" (version ") {
-        Some((location, details)) => (location, details.split_once(',').map(|(version, _)| version)),
-        None => (rest, None),
-    }
-}
-
 /// What the programs on one machine did in a mount during one period. Names and paths are chosen by users.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Activity {
@@ -191,23 +181,5 @@ mod tests {
                 ("cached", Some(0.0))
             ]
         );
-    }
-
-    #[test]
-    fn any_description_gives_a_location() {
-        for (description, expected) in [
-            (
-                "mount on a:/mnt (version 0.2.0, process 7)",
-                ("a:/mnt", Some("0.2.0")),
-            ),
-            (
-                "mount on a:/x (version 2) (version 1.0, process 7)",
-                ("a:/x (version 2)", Some("1.0")),
-            ),
-            ("mount on a:/truncated (version 0.", ("a:/truncated", None)),
-            ("another client", ("another client", None)),
-        ] {
-            assert_eq!(location_and_version(description), expected);
-        }
     }
 }

@@ -12,6 +12,7 @@ mod codec;
 pub mod groups;
 mod member;
 pub mod mount_token;
+mod session_client;
 mod statistics;
 
 /// Generated from `proto/*.proto`.

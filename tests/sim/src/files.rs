@@ -22,7 +22,7 @@ use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::limits::XATTR_VALUE_BYTES_MAX;
 use quorumfs_proto::query::PastQuery;
 use quorumfs_proto::snapshot::Snapshot;
-use quorumfs_proto::{Attributes, FsError, InodeNumber, MountId, Query, Reply, SessionId};
+use quorumfs_proto::{Attributes, FsError, InodeNumber, MountId, Query, Reply, SessionClient, SessionId};
 use quorumfs_runtime::Tasks;
 
 pub use self::open_file::File;
@@ -135,10 +135,10 @@ impl Mount {
                 addresses,
                 token,
                 // With an identity, the cluster awaits the mount's return for 30 days.
-                description: if history::get().is_some() || queues.is_some() {
-                    MountId(rand::random()).describe("simulation", env!("CARGO_PKG_VERSION"), 1, None)
+                client: if history::get().is_some() || queues.is_some() {
+                    SessionClient::mount(MountId(rand::random()), None, "simulation", "/mnt".as_ref())
                 } else {
-                    String::new()
+                    SessionClient::default()
                 },
                 connect_timeout: Duration::from_secs(600),
                 tasks: tasks.clone(),
@@ -156,7 +156,7 @@ impl Mount {
                 mount_point: "/mnt".into(),
                 credential: String::new(),
                 cluster: client.cluster(),
-                description: options.description.clone(),
+                client: options.client.clone(),
             });
             let fs_options = FsOptions {
                 saving,

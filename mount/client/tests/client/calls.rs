@@ -21,7 +21,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 pub async fn connect(fake: &Fake, call_timeout: Option<Duration>) -> Client {
     let options = ClientOptions {
         addresses: fake.addresses(),
-        description: String::from("test"),
+        client: quorumfs_proto::SessionClient::other("test"),
         call_timeout,
         ..ClientOptions::default()
     };

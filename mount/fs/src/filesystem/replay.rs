@@ -16,8 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use quorumfs_client::{Client, ClientOptions, ConnectError};
 use quorumfs_proto::command::Predecessor;
-use quorumfs_proto::{FsError, InodeNumber, MountId, MountOrigin};
-use quorumfs_reports::load::location_and_version;
+use quorumfs_proto::{FsError, InodeNumber};
 use quorumfs_runtime::saved_queues::SavedQueue;
 use quorumfs_runtime::{Tasks, blocking};
 use tokio::sync::Notify;
@@ -141,10 +140,10 @@ async fn replay(
             }
         };
     }
-    let description = renewed(&contents.description);
+    let mount = contents.client.in_this_process();
     let tasks = Arc::new(Tasks::default());
     let connecting = Client::connect(ClientOptions {
-        description: description.clone(),
+        client: mount.clone(),
         cluster: Some(saving.cluster),
         call_timeout: None,
         connect_timeout: Duration::MAX,
@@ -164,7 +163,7 @@ async fn replay(
         synchronous: Synchronous::Directories,
         root,
         saving: Some(Saving {
-            description,
+            client: mount,
             ..saving.clone()
         }),
         ..FsOptions::default()
@@ -216,15 +215,6 @@ async fn replay(
     let _logged = filesystem.commit_all().await;
     client.close().await;
     Ok(())
-}
-
-/// Returns a description with the identity of the saved one, and the version and process of this mount.
-fn renewed(saved: &str) -> String {
-    MountId::of_description(saved).map_or_else(String::new, |id| {
-        let (location, _) = location_and_version(saved);
-        let origin = MountOrigin::of_description(saved);
-        id.describe(location, env!("CARGO_PKG_VERSION"), std::process::id(), origin)
-    })
 }
 
 /// The result of [`recover_saved_queue`].

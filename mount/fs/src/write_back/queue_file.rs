@@ -15,6 +15,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use quorumfs_proto::crc::crc32c;
+use quorumfs_proto::session_client::sentence;
 use quorumfs_proto::{InodeNumber, codec};
 use serde::{Deserialize, Serialize};
 
@@ -87,7 +88,7 @@ pub(super) fn encode(mut contents: Contents) -> Vec<u8> {
 /// Fails only for an undamaged file that this release cannot understand.
 pub(super) fn decode(file: &Bytes) -> anyhow::Result<Reading> {
     Ok(match codec::open_checked::<Contents>(file) {
-        Ok((FIRST_FORMAT, fields)) => Reading::Intact(codec::decode_fields(fields)?),
+        Ok((FIRST_FORMAT, fields)) => Reading::Intact(of_first_format(fields)?),
         Ok((FORMAT, _)) => match by_index(file).context("its index is malformed")? {
             (contents, damage) if damage.is_empty() => Reading::Intact(contents),
             (contents, damage) => Reading::Damaged(contents, damage),
@@ -97,6 +98,19 @@ pub(super) fn decode(file: &Bytes) -> anyhow::Result<Reading> {
             Some((contents, damage)) => Reading::Damaged(contents, damage),
             None => Reading::Destroyed,
         },
+    })
+}
+
+fn of_first_format(fields: &[u8]) -> Result<Contents, codec::DecodeError> {
+    let first: Contents<String> = codec::decode_fields(fields)?;
+    Ok(Contents {
+        cluster: first.cluster,
+        root: first.root,
+        client: sentence::parse(&first.client),
+        before: first.before,
+        entries: first.entries,
+        data: first.data,
+        progress: first.progress,
     })
 }
 
@@ -157,7 +171,7 @@ fn verified(found: Bytes, expected: &Payload) -> (Bytes, Vec<Range<usize>>) {
 /// Reads a damaged file of the first format, if its structure has survived. Any of its data may be wrong.
 fn unverified(file: &[u8]) -> Option<(Contents, BTreeMap<InodeNumber, Vec<Damage>>)> {
     let (body, _) = file.split_last_chunk::<CRC_BYTES>()?;
-    let mut contents: Contents = codec::decode_fields(body.get(1..)?).ok()?;
+    let mut contents = of_first_format(body.get(1..)?).ok()?;
     let mut packs = contents.data.values().flat_map(|data| &data.packs);
     if !packs.all(|pack| pack.is_consistent()) {
         return None;
@@ -282,6 +296,10 @@ mod tests {
             panic!("it is intact");
         };
         assert_eq!(codec::encode(&found), codec::encode(&sample()));
+        assert!(
+            found.client.identity.is_some(),
+            "a fence still covers the changes"
+        );
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use quorumfs_proto::command::Predecessor;
 use quorumfs_proto::conflict::Seen;
-use quorumfs_proto::{Attributes, ClusterId, InodeNumber, SessionId};
+use quorumfs_proto::{Attributes, ClusterId, InodeNumber, SessionClient, SessionId};
 use serde::{Deserialize, Serialize};
 
 use super::recovery::ParentAndName;
@@ -28,18 +28,18 @@ pub struct Saving {
     pub credential: String,
     /// The cluster.
     pub cluster: ClusterId,
-    /// The description of the mount's sessions.
-    pub description: String,
+    /// What the mount tells the cluster about itself.
+    pub client: SessionClient,
 }
 
-/// The uncommitted changes of a mount at the time of a save.
+/// The uncommitted changes of a mount at the time of a save. The first format has a description as its `Client`.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Contents {
+pub(crate) struct Contents<Client = SessionClient> {
     pub(crate) cluster: ClusterId,
     /// The mounted directory.
     pub(crate) root: InodeNumber,
-    /// The description of the mount's sessions, which has the identity by which it is fenced.
-    pub(crate) description: String,
+    /// The mount, with the identity by which it is fenced.
+    pub(crate) client: Client,
     /// The number of the entry before the first.
     pub(crate) before: u64,
     pub(crate) entries: Vec<Entry<InodeNumber>>,

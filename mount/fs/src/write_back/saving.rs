@@ -244,7 +244,7 @@ impl<C: Cluster> WriteBack<C> {
         let contents = Contents {
             cluster: saving.cluster,
             root: self.mount.options.root,
-            description: saving.description.clone(),
+            client: saving.client.clone(),
             before: queue.decided(),
             entries,
             data,

@@ -114,7 +114,7 @@ fn listing(mounts: &[MountView]) -> String {
             MountState::Absent => Some(format!("absent for {seconds} s, and may return")),
             _ => (seconds >= SILENT_S_MIN).then(|| format!("silent for {seconds} s")),
         };
-        for note in state.iter().chain(&mount.warning) {
+        if let Some(note) = state {
             text += &printable(&format!("{} ({}): {note}", mount.location, mount.session));
             text.push('\n');
         }

@@ -115,7 +115,7 @@ impl TestCluster {
     pub(super) async fn client(&self) -> Client {
         let options = ClientOptions {
             addresses: vec![self.state.member.addresses.grpc.clone()],
-            description: "REST tests".to_string(),
+            client: quorumfs_proto::SessionClient::other("REST tests"),
             call_timeout: None,
             ..ClientOptions::default()
         };

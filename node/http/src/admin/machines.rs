@@ -1,7 +1,8 @@
 //! `/machines`: lists the machines, and begins or ends their fences.
 //!
-//! One log entry fences a machine and all mounts that name it. Mounts that are only listed under its names
-//! are fenced one by one, and reported as gaps, because nothing keeps their programs from mounting again.
+//! One log entry fences a machine and all mounts that name it. A mount that cannot store its machine's key, as
+//! on a read-only root, is only listed under a host name. Such mounts are fenced one by one, and reported as
+//! gaps, because nothing keeps their programs from mounting again.
 
 mod listing;
 
@@ -65,10 +66,11 @@ async fn fence(
     let machines = set_fence(&node, &name, true).await?;
     let mut mounts = Inventory::read(&node).await?.mounts;
     mounts.retain(|mount| has_id_of(mount, &machines) || has_name_of(mount, &machines, &name));
-    let mut gaps = fence_each(&node, &mounts).await?;
+    fence_each(&node, &mounts).await?;
+    let mut gaps = Vec::new();
     for mount in mounts.iter().filter(|mount| !has_id_of(mount, &machines)) {
         gaps.push(format!(
-            "the mount {} was fenced by its host name, and can be started again, because its program is older or cannot store its machine's key; upgrade it, or revoke its token or certificate",
+            "the mount {} was fenced by its host name, and can be started again, because its program cannot store its machine's key; revoke its token or certificate",
             mount.location
         ));
     }
@@ -78,14 +80,14 @@ async fn fence(
     {
         gaps.extend(unknown.credentials.iter().map(|held| {
             format!(
-                "no machine is recorded for the {} {:?} ({}), so an older program can mount with it; upgrade that, or revoke it",
+                "no machine is recorded for the {} {:?} ({}), so a program without a machine's key can mount with it; revoke it",
                 held.kind, held.name, held.id
             )
         }));
     }
     if gaps.is_empty() && machines.iter().all(|own| own.id.is_none()) {
         gaps.push(format!(
-            "no program on {name} has reported an ID, so it can still mount; upgrade it"
+            "no program on {name} has reported an ID, so it can still mount"
         ));
     }
     Ok(Json(FenceReport { machines, gaps }))
@@ -98,7 +100,7 @@ fn has_id_of(mount: &MountView, machines: &[MachineView]) -> bool {
 
 /// Whether the host name of `mount` places it on one of the `machines` that `name` has selected.
 fn has_name_of(mount: &MountView, machines: &[MachineView], name: &str) -> bool {
-    let host = mount.host().unwrap_or_default();
+    let host = mount.host.as_deref().unwrap_or_default();
     match mount.machine {
         // An ID selects one of several machines with the same name.
         Some(_) => is_same_host(host, name),
@@ -106,25 +108,15 @@ fn has_name_of(mount: &MountView, machines: &[MachineView], name: &str) -> bool 
     }
 }
 
-/// Fences those of `mounts` that are not fenced yet, and returns a gap for each that cannot be.
-async fn fence_each(node: &Arc<Node>, mounts: &[MountView]) -> Result<Vec<String>, ApiError> {
-    let unfenced = Vec::from_iter(mounts.iter().filter(|mount| mount.state != MountState::Fenced));
-    let fences = unfenced
-        .iter()
-        .map(|mount| mounts::fence(State(node.clone()), Path(mount.session.clone())));
-    let mut gaps = Vec::new();
-    for (mount, result) in unfenced.iter().zip(join_all(fences).await) {
-        match result {
-            Err(error) if error.code == ErrorCode::MountTooOld => gaps.push(format!(
-                "the mount {} is too old to be fenced; power its machine off",
-                mount.location
-            )),
-            // A mount that has ended meanwhile needs no fence.
-            Err(error) if error.code != ErrorCode::NoSuchMount => return Err(error),
-            _ => {}
-        }
-    }
-    Ok(gaps)
+/// Fences those of `mounts` that are not fenced yet.
+async fn fence_each(node: &Arc<Node>, mounts: &[MountView]) -> Result<(), ApiError> {
+    let unfenced = mounts.iter().filter(|mount| mount.state != MountState::Fenced);
+    let fences = unfenced.map(|mount| mounts::fence(State(node.clone()), Path(mount.session.clone())));
+    let mut errors = join_all(fences).await.into_iter().filter_map(Result::err);
+    // A mount that has ended meanwhile needs no fence.
+    errors
+        .find(|error| error.code != ErrorCode::NoSuchMount)
+        .map_or(Ok(()), Err)
 }
 
 /// Ends the fence of a machine. The mounts that were fenced with it stay so, and must be mounted again.

@@ -13,14 +13,12 @@ use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use quorumfs_api::access::{MountState, MountView, MountsQuery};
 use quorumfs_api::errors;
-use quorumfs_api::load::location_and_version;
-use quorumfs_api::metrics::Origin;
 use quorumfs_api::time::rfc3339;
-use quorumfs_metadata::{AbsentMount, Failure, View};
+use quorumfs_metadata::{AbsentMount, Failure, SessionRecord, View};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_shared::node::Node;
-use quorumfs_proto::{FsError, MountOrigin, SessionId, Timestamp};
+use quorumfs_proto::{ClientKind, FsError, SessionId, Timestamp};
 use quorumfs_wire::MountContact;
 use utoipa_axum::routes;
 
@@ -98,16 +96,14 @@ fn describe(
     let Some(record) = view.session(session)?.filter(|record| record.ended.is_none()) else {
         return Ok(None);
     };
-    // A client chooses its description, so a confined one must not be able to hide by posing as a node.
+    // A client chooses its kind, so a confined one must not be able to hide by posing as a node.
     let token = match view.session_token(session) {
         Some(id) => match stored_view(view, id)? {
             Some(token) => Some(token),
             // The token was revoked, and the session is about to end.
             None => return Ok(None),
         },
-        None if view.only_makes_content(session)
-            || Origin::of_description(&record.description) != Origin::Mount =>
-        {
+        None if view.only_makes_content(session) || record.client.kind == ClientKind::Node => {
             return Ok(None);
         }
         None => None,
@@ -116,19 +112,11 @@ fn describe(
         silent_s: view.silence_ms(session) / 1000,
         ..MountContact::default()
     });
-    let (location, version) = location_and_version(&record.description);
-    let reported = contact.description.unwrap_or_default();
-    let warning = reported.strip_prefix(&format!("{}: ", record.description));
     let trust = contact.trust.unwrap_or_default();
     Ok(Some(MountView {
-        session: session.to_string(),
         state: MountState::Active,
-        location: location.to_string(),
-        machine: machine_of(&record.description),
-        version: version.map(str::to_string),
         address: contact.address,
         token,
-        opened: rfc3339(record.opened),
         silent_s: contact.silent_s,
         read_bytes: contact.read_bytes,
         written_bytes: contact.written_bytes,
@@ -136,12 +124,23 @@ fn describe(
         locked_files: view.files_locked_by(session, LOCKED_FILES_MAX)?,
         authorities: trust.authorities.iter().map(hex::encode).collect(),
         certificate_authority: trust.issuer.map(hex::encode),
-        warning: warning.map(str::to_string),
+        ..recorded(session, &record)
     }))
 }
 
-fn machine_of(description: &str) -> Option<String> {
-    Some(MountOrigin::of_description(description)?.machine.to_string())
+/// Returns the part of a mount's view that the record of its session has.
+fn recorded(session: SessionId, record: &SessionRecord) -> MountView {
+    let client = &record.client;
+    MountView {
+        session: session.to_string(),
+        location: client.location(),
+        host: client.host.clone(),
+        mount_point: client.mount_point.clone(),
+        machine: client.origin.map(|origin| origin.machine.to_string()),
+        version: client.version.clone(),
+        opened: rfc3339(record.opened),
+        ..MountView::default()
+    }
 }
 
 /// Returns `None` for a mount that needs no more attention, because its token was revoked or it was fenced
@@ -156,18 +155,12 @@ fn describe_absent(view: &View, mount: &AbsentMount, now: Timestamp) -> Result<O
         Some(None) => return Ok(None),
         token => token.flatten(),
     };
-    let (location, version) = location_and_version(&mount.record.description);
     let ended = mount.record.ended.unwrap_or(now).min(now);
     Ok(Some(MountView {
-        session: mount.session.to_string(),
         state,
-        location: location.to_string(),
-        machine: machine_of(&mount.record.description),
-        version: version.map(str::to_string),
         token,
-        opened: rfc3339(mount.record.opened),
         silent_s: now.seconds.abs_diff(ended.seconds),
-        ..MountView::default()
+        ..recorded(mount.session, &mount.record)
     }))
 }
 

@@ -265,10 +265,5 @@ mod tests {
             Endpoint::Metrics
         );
         assert_eq!(Endpoint::of_request("GET", "/nothing"), Endpoint::Other);
-        assert_eq!(
-            Origin::of_description("REST of node 2 at 127.0.0.1:8082"),
-            Origin::Rest
-        );
-        assert_eq!(Origin::of_description("mount on host:/mnt"), Origin::Mount);
     }
 }

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, RwLock};
 use quorumfs_api::metrics::{CompactionReport, Origin};
 use quorumfs_proto::measure::{CallCounter, CallCounterSnapshot, Ending, HistogramSnapshot};
-use quorumfs_proto::{ClientResponse, Command, SessionId};
+use quorumfs_proto::{ClientKind, ClientResponse, Command, SessionId};
 use quorumfs_runtime::Step;
 use quorumfs_runtime::Tasks;
 
@@ -206,18 +206,18 @@ impl Metrics {
         )
     }
 
-    /// Returns the origin of a session; `describe` is called only if the origin is not cached.
-    pub fn origin(&self, session: SessionId, describe: impl FnOnce() -> Option<String>) -> Origin {
+    /// Returns the origin of a session; `kind` is called only if the origin is not cached.
+    pub fn origin(&self, session: SessionId, kind: impl FnOnce() -> Option<ClientKind>) -> Origin {
         if let Some(known) = self.origins.read().get(&session) {
             return *known;
         }
-        // Do not cache the default: the description is missing while the session is being opened.
-        describe().map_or(Origin::Mount, |description| self.opened(session, &description))
+        // Do not cache the default: the record is missing while the session is being opened.
+        kind().map_or(Origin::Mount, |kind| self.opened(session, kind))
     }
 
-    /// Records the description of a session.
-    pub fn opened(&self, session: SessionId, description: &str) -> Origin {
-        let origin = Origin::of_description(description);
+    /// Records the origin of a session.
+    pub fn opened(&self, session: SessionId, kind: ClientKind) -> Origin {
+        let origin = Origin::of(kind);
         let mut origins = self.origins.write();
         if origins.len() >= ORIGINS_MAX {
             origins.clear();
@@ -350,7 +350,7 @@ mod tests {
         let metrics = Metrics::new();
         let session = SessionId(7);
         assert_eq!(metrics.origin(session, || None), Origin::Mount);
-        let rest = || Some(String::from("REST of node 1 at h:1"));
+        let rest = || Some(ClientKind::Node);
         assert_eq!(metrics.origin(session, rest), Origin::Rest);
         assert_eq!(metrics.origin(session, || panic!("asked twice")), Origin::Rest);
     }

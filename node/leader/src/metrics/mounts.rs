@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 use quorumfs_api::load::MountRates;
 use quorumfs_api::metrics::MountRow;
 use quorumfs_api::statistics::ClientStatistics;
-use quorumfs_proto::SessionId;
 use quorumfs_proto::limits::KEEP_ALIVE_INTERVAL_MS;
+use quorumfs_proto::{SessionClient, SessionId};
 
 use super::window::Window;
 
@@ -71,7 +71,7 @@ impl Mounts {
     pub fn heard(
         &self,
         session: SessionId,
-        description: String,
+        client: SessionClient,
         token: Option<String>,
         statistics: ClientStatistics,
         certificate_expires_unix_s: Option<i64>,
@@ -93,7 +93,11 @@ impl Mounts {
             session: format!("{:016x}", session.0),
             age_ms: 0,
             certificate_expires_unix_s,
-            description,
+            location: client.location(),
+            description: client.description,
+            host: client.host,
+            mount_point: client.mount_point,
+            version: client.version,
             statistics,
             token,
             rates: rates(&samples),
@@ -154,14 +158,14 @@ mod tests {
                 uptime_s,
                 ..ClientStatistics::default()
             };
-            mounts.heard(SessionId(1), String::from("a"), None, statistics, None);
+            mounts.heard(SessionId(1), SessionClient::default(), None, statistics, None);
         }
         assert_eq!(mounts.rows().len(), 1);
         assert_eq!(mounts.rows()[0].statistics.uptime_s, 2);
         for session in 0..2 * MOUNTS_MAX as u64 {
             mounts.heard(
                 SessionId(session),
-                String::new(),
+                SessionClient::default(),
                 None,
                 ClientStatistics::default(),
                 None,

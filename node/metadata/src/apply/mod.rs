@@ -20,8 +20,9 @@ use std::sync::Arc;
 use quorumfs_proto::layout::{LayoutChange, LayoutTable};
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::limits::LANES_MAX;
+use quorumfs_proto::session_client::sentence;
 use quorumfs_proto::snapshot::SnapshotSettings;
-use quorumfs_proto::{FsError, InodeNumber, Outcome, RequestId, Timestamp};
+use quorumfs_proto::{FsError, InodeNumber, Outcome, RequestId, SessionClient, Timestamp};
 
 use self::writer::{KeptFor, RowWriter};
 use super::command::{Applied, ApplyResult, LogBody, LogCommand};
@@ -31,6 +32,7 @@ use super::tables::{Inodes, LaneRecord, Lanes, LayoutRow, OpenUntilToken, Replic
 use crate::apply::operations::run;
 use crate::compaction::apply::{relocate, rewrite, step_with_chunk};
 use crate::quotas::apply::recount::count_for_quotas;
+use crate::sessions::apply::Proof;
 use crate::snapshots::apply::catalog::prune_history;
 use crate::unlinked::apply::{free_file, free_unlinked, reclaim_some, reclaim_step};
 
@@ -78,35 +80,50 @@ impl RowWriter {
                 });
             }
             LogBody::Refuse { request, verdict } => return self.decide(request, |_, _| Ok(Err(*verdict))),
-            LogBody::OpenSession { description, .. }
-            | LogBody::OpenSessionWithKey { description, .. }
-            | LogBody::OpenScopedSession { description, .. }
-                if self.is_fenced(description)? =>
-            {
-                return Err(FsError::AccessDenied.into());
+            LogBody::OpenSession { session, description } => {
+                return self.admit(
+                    entry.stamp,
+                    *session,
+                    &sentence::parse(description),
+                    Proof::Nothing,
+                );
             }
-            LogBody::OpenSession { session, .. } | LogBody::OpenSessionWithKey { session, .. }
-                if self.session_token(*session).is_some() =>
-            {
-                return Ok(ApplyResult::WrongKey);
-            }
-            LogBody::OpenSession { session, description } => return self.open_session(*session, description),
             LogBody::OpenSessionWithKey {
                 session,
                 description,
                 key,
-            } => return self.open_session_with_key(*session, description, key),
-            LogBody::OpenContentSession {
-                session,
-                description,
-                key,
-            } => return self.open_content_session(*session, description, key),
+            } => {
+                return self.admit(
+                    entry.stamp,
+                    *session,
+                    &sentence::parse(description),
+                    Proof::Key(key),
+                );
+            }
             LogBody::OpenScopedSession {
                 session,
                 description,
                 key,
                 token,
-            } => return self.open_scoped_session(entry.stamp, *session, description, key, *token),
+            } => {
+                let proof = Proof::KeyAndToken(key, *token);
+                return self.admit(entry.stamp, *session, &sentence::parse(description), proof);
+            }
+            LogBody::OpenClientSession {
+                session,
+                client,
+                key,
+                token,
+            } => {
+                self.require_level(level::SESSION_FIELDS)?;
+                let proof = token.map_or(Proof::Key(key), |token| Proof::KeyAndToken(key, token));
+                return self.admit(entry.stamp, *session, client, proof);
+            }
+            LogBody::OpenContentSession {
+                session,
+                description,
+                key,
+            } => return self.open_content_session(*session, &SessionClient::other(description), key),
             LogBody::EndSession { session } => return self.end_session(*session, false),
             LogBody::ExpireSession { session } => return self.end_session(*session, true),
             LogBody::CloseSession { session } => return self.close_session(*session),

@@ -1,6 +1,6 @@
 //! Looks up the uses of credentials, and the fences and sessions of machines.
 
-use quorumfs_proto::{MachineId, MountOrigin, SessionId};
+use quorumfs_proto::{MachineId, SessionId};
 
 use super::tables::{MachineFences, MachineUses};
 use super::{CredentialId, Fence, Use};
@@ -34,9 +34,7 @@ impl View {
     pub fn sessions_on(&self, machine: MachineId) -> Result<Vec<SessionId>, Failure> {
         let mut sessions = Vec::new();
         for session in self.living_sessions() {
-            let origin = self
-                .session(session)?
-                .and_then(|record| MountOrigin::of_description(&record.description));
+            let origin = self.session(session)?.and_then(|record| record.client.origin);
             sessions.extend(origin.filter(|origin| origin.machine == machine).map(|_| session));
         }
         Ok(sessions)

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorumfs_proto::{FsError, MountId, MountOrigin, SessionId, Timestamp, level};
+use quorumfs_proto::{FsError, MountId, SessionClient, SessionId, Timestamp, level};
 use serde::{Deserialize, Serialize};
 
 use crate::fault::{Failure, StorageFault};
@@ -68,7 +68,7 @@ impl View {
         let mut ranked = Vec::new();
         for (session, record) in self.sessions()? {
             let Some(ended) = record.ended else { continue };
-            let rank = if let Some(id) = MountId::of_description(&record.description) {
+            let rank = if let Some(id) = record.client.identity {
                 let mount = self
                     .get::<AbsentMounts>(&id)?
                     .filter(|mount| mount.fenced.is_none());
@@ -117,24 +117,28 @@ impl View {
         Ok(sessions)
     }
 
-    /// Whether a session with this `description` belongs to a fenced mount or machine.
-    pub(crate) fn is_fenced(&self, description: &str) -> Result<bool, StorageFault> {
-        let is_fenced = |id: Option<MountId>| {
-            let mount = id.map(|id| self.get::<AbsentMounts>(&id)).transpose()?.flatten();
-            Ok::<_, StorageFault>(mount.is_some_and(|mount| mount.fenced.is_some()))
-        };
-        let origin = MountOrigin::of_description(description)
+    /// Whether `client` is a fenced mount, or runs on a fenced machine.
+    pub(crate) fn is_fenced(&self, client: &SessionClient) -> Result<bool, StorageFault> {
+        let origin = client
+            .origin
             .filter(|_| self.summary.feature_level >= level::MACHINES);
-        Ok(is_fenced(MountId::of_description(description))?
-            || is_fenced(origin.map(|origin| origin.start))?
-            || origin.map_or(Ok(false), |origin| {
-                self.contains::<MachineFences>(&origin.machine)
-            })?)
+        let start = origin.map(|origin| origin.start);
+        for id in client.identity.into_iter().chain(start) {
+            if self
+                .get::<AbsentMounts>(&id)?
+                .is_some_and(|mount| mount.fenced.is_some())
+            {
+                return Ok(true);
+            }
+        }
+        origin.map_or(Ok(false), |origin| {
+            self.contains::<MachineFences>(&origin.machine)
+        })
     }
 
     pub(crate) fn identity_of(&self, session: SessionId) -> Result<Option<MountId>, StorageFault> {
         let record = self.get::<Sessions>(&session)?;
-        Ok(record.and_then(|record| MountId::of_description(&record.description)))
+        Ok(record.and_then(|record| record.client.identity))
     }
 
     pub(crate) fn mount_records(&self) -> Result<Vec<(MountId, AbsentMount)>, StorageFault> {

@@ -17,8 +17,9 @@ use sha2::Digest as _;
 
 use super::overlay::{Direction, KeyRange, parse_key};
 use crate::fault::StorageFault;
+use crate::sessions::mounts::{AbsentMount, AbsentMounts};
 use crate::snapshots::tables::History;
-use crate::tables::{InodeRecord, Meta, Record as _, Replicas, Rows as _, Table, decode};
+use crate::tables::{InodeRecord, Meta, Record as _, Replicas, Rows as _, SessionRecord, Table, decode};
 use crate::view::View;
 
 /// The number of rows that are hashed between two calls of `pause`.
@@ -72,6 +73,10 @@ impl View {
 fn reencode(table: Table, key: &[u8], value: &[u8], level: u32) -> Result<Option<Bytes>, StorageFault> {
     Ok(match table {
         Table::Inodes => Some(decode::<InodeRecord>(value)?.encode(level)),
+        Table::Sessions => Some(decode::<SessionRecord>(value)?.encode(level)),
+        Table::Meta if AbsentMounts::parse(key).is_some() => {
+            Some(decode::<AbsentMount>(value)?.encode(level))
+        }
         Table::History => {
             let Some(saved) = decode::<Option<Bytes>>(value)? else {
                 return Ok(None);

@@ -5,7 +5,8 @@ use bytes::Bytes;
 use quorumfs_proto::quota::{QuotaLimits, QuotaUse};
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{
-    Attributes, ChunkId, Extent, FileKind, FsError, InodeNumber, Name, Outcome, SessionId, Sha256, Timestamp,
+    Attributes, ChunkId, Extent, FileKind, FsError, InodeNumber, Name, Outcome, SessionClient, SessionId,
+    Sha256, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
@@ -186,8 +187,8 @@ pub struct ChunkRecord {
 /// The record of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionRecord {
-    /// Human-readable description: host, process, mount point.
-    pub description: String,
+    /// What its client has said about itself.
+    pub client: SessionClient,
     /// The time at which the session was opened.
     pub opened: Timestamp,
     /// The time at which the session ended; `None` while it is live.

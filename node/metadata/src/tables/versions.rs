@@ -14,6 +14,7 @@ use bytes::Bytes;
 use quorumfs_proto::codec::{DecodeError, decode_fields, encode_checked_as, open_checked};
 use quorumfs_proto::lock::FileLocks;
 use quorumfs_proto::path_lock::PathLock;
+use quorumfs_proto::session_client::sentence;
 use quorumfs_proto::snapshot::{Schedule, Snapshot, SnapshotSettings};
 use quorumfs_proto::{
     Attributes, FileKind, FsError, InodeNumber, OperationResult, Outcome, SymlinkTarget, Timestamp, level,
@@ -27,6 +28,7 @@ use super::records::{
     UnlinkedRecord, WalkRecord,
 };
 use crate::command::SessionKey;
+use crate::sessions::mounts::AbsentMount;
 use crate::tokens::tables::Stored;
 use crate::tokens::{ClusterKey, TokenId};
 
@@ -67,7 +69,6 @@ single_layout! {
     crate::backups::Job, Vec<crate::backups::restores::Restore>, crate::Link,
     crate::identities::Identities, crate::identities::Credentials, crate::identities::Provenance,
     Vec<crate::lineage::TermStart>,
-    crate::sessions::mounts::AbsentMount,
     Vec<crate::machines::Use>, crate::machines::Fence,
     crate::snapshots::retention::RetentionRecord,
     quorumfs_proto::layout::LayoutTable, crate::people::People, quorumfs_proto::Timestamp,
@@ -76,7 +77,7 @@ single_layout! {
     InodeNumber, quorumfs_proto::SessionId, crate::tokens::tables::ScopeOrigin,
     OmissionRecord, WalkRecord, ClusterKey, NumberBlock, ScopeRecord, TokenId, Vec<TokenId>, Vec<quorumfs_proto::Name>,
     (), bool, u32, u64, String, Bytes, Option<Bytes>, Vec<InodeNumber>, Vec<PathLock>, ChunkRecord, DirentRecord, ExtentRecord, FileLocks,
-    MetaRecord, OrphanRecord, QuotaRecord, Schedule, SessionKey, SessionRecord, Snapshot, SnapshotCounter, SymlinkTarget,
+    MetaRecord, OrphanRecord, QuotaRecord, Schedule, SessionKey, Snapshot, SnapshotCounter, SymlinkTarget,
     quorumfs_proto::Durability, quorumfs_proto::durability::WriteBackSettings, SnapshotLock, SnapshotSettings,
 }
 
@@ -213,6 +214,86 @@ impl<Part: Serialize + DeserializeOwned> Record for Stored<Part> {
         match version {
             1 => decode_fields(fields).map(Stored::Part),
             2 => decode_fields(fields).map(Stored::Whole),
+            found => Err(DecodeError::UnknownVersion { found }),
+        }
+    }
+}
+
+/// A session in layout 1, where the facts of its client lie in the description. That loses nothing below
+/// [`level::SESSION_FIELDS`], because the log has only the description there too.
+#[derive(Serialize, Deserialize)]
+struct DescribedSession {
+    description: String,
+    opened: Timestamp,
+    ended: Option<Timestamp>,
+    chunk_low_water: u64,
+}
+
+impl From<&SessionRecord> for DescribedSession {
+    fn from(record: &SessionRecord) -> DescribedSession {
+        DescribedSession {
+            description: record.client.description.clone(),
+            opened: record.opened,
+            ended: record.ended,
+            chunk_low_water: record.chunk_low_water,
+        }
+    }
+}
+
+impl From<DescribedSession> for SessionRecord {
+    fn from(stored: DescribedSession) -> SessionRecord {
+        SessionRecord {
+            client: sentence::parse(&stored.description),
+            opened: stored.opened,
+            ended: stored.ended,
+            chunk_low_water: stored.chunk_low_water,
+        }
+    }
+}
+
+/// Layout 2 has the fields of [`SessionRecord`] in order. Layout 1 is a [`DescribedSession`].
+impl Record for SessionRecord {
+    fn encode(&self, feature_level: u32) -> Bytes {
+        if feature_level >= level::SESSION_FIELDS {
+            encode_checked_as(2, self)
+        } else {
+            encode_checked_as(1, &DescribedSession::from(self))
+        }
+    }
+
+    fn from_layout(version: u8, fields: &[u8]) -> Result<SessionRecord, DecodeError> {
+        match version {
+            1 => decode_fields::<DescribedSession>(fields).map(SessionRecord::from),
+            2 => decode_fields(fields),
+            found => Err(DecodeError::UnknownVersion { found }),
+        }
+    }
+}
+
+/// Both layouts have the fields of [`AbsentMount`] in order, with the session in its layout of that number.
+impl Record for AbsentMount {
+    fn encode(&self, feature_level: u32) -> Bytes {
+        if feature_level >= level::SESSION_FIELDS {
+            return encode_checked_as(2, self);
+        }
+        let record = DescribedSession::from(&self.record);
+        encode_checked_as(1, &(self.session, record, self.token, &self.earlier, self.fenced))
+    }
+
+    fn from_layout(version: u8, fields: &[u8]) -> Result<AbsentMount, DecodeError> {
+        match version {
+            1 => {
+                let (session, record, token, earlier, fenced): (_, DescribedSession, _, _, _) =
+                    decode_fields(fields)?;
+                Ok(AbsentMount {
+                    session,
+                    record: record.into(),
+                    token,
+                    earlier,
+                    fenced,
+                })
+            }
+            2 => decode_fields(fields),
             found => Err(DecodeError::UnknownVersion { found }),
         }
     }

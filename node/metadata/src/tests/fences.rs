@@ -12,7 +12,7 @@ const FENCED: ApplyResult = ApplyResult::Outcome(Err(FsError::AccessDenied));
 
 fn open(node: &mut Node, mount: u64, session: u64) -> ApplyResult {
     let session = SessionId(session);
-    let description = MountId(mount).describe("a:/mnt", "1", 7, None);
+    let description = SessionClient::mount(MountId(mount), None, "a", "/mnt".as_ref()).description;
     let key = key(session);
     node.apply(LogBody::OpenSessionWithKey {
         session,
@@ -162,7 +162,7 @@ fn machine_fence_outlasts_only_its_starts() {
         let session = sessions.next().unwrap();
         let body = LogBody::OpenSessionWithKey {
             session,
-            description: MountId(mount).describe("a:/mnt", "1", 7, Some(origin)),
+            description: SessionClient::mount(MountId(mount), Some(origin), "a", "/mnt".as_ref()).description,
             key: key(session),
         };
         node.apply(body).result == FENCED
@@ -187,6 +187,65 @@ fn machine_fence_outlasts_only_its_starts() {
         assert!(open(&mut node, 1, mount, start));
     }
     assert!(!open(&mut node, 1, 10, 10) && !open(&mut node, 1, 8, 83));
+}
+
+fn open_with_fields(node: &mut Node, session: u64, client: &SessionClient) -> ApplyResult {
+    let session = SessionId(session);
+    let body = LogBody::OpenClientSession {
+        session,
+        client: Box::new(client.clone()),
+        key: key(session),
+        token: None,
+    };
+    node.apply(body).result
+}
+
+#[test]
+fn fields_decide_whatever_the_texts_imitate() {
+    let mut node = Node::at_newest_level(0);
+    let on_machine = |machine| MountOrigin {
+        machine: MachineId(machine),
+        start: MountId(machine),
+    };
+    let imitated = SessionClient::mount(MountId(1), Some(on_machine(1)), "a", "/mnt".as_ref());
+    let text = &imitated.description;
+    let imitator = SessionClient {
+        description: text.clone(),
+        ..SessionClient::mount(MountId(2), Some(on_machine(2)), text, text.as_ref())
+    };
+    assert_eq!(open_with_fields(&mut node, 1, &imitated), DONE);
+    assert_eq!(open_with_fields(&mut node, 2, &imitator), DONE);
+    node.apply(LogBody::FenceMachine {
+        machine: machine(1),
+        is_fenced: true,
+    });
+    assert!(node.view().living_sessions().eq([SessionId(2)]));
+    assert_eq!(open_with_fields(&mut node, 3, &imitated), FENCED);
+    assert_eq!(open_with_fields(&mut node, 4, &imitator), DONE);
+
+    assert_eq!(fence(&mut node, 4), DONE);
+    assert_eq!(open_with_fields(&mut node, 5, &imitator), FENCED);
+    let absent = node.view().absent_mounts().unwrap();
+    let clients: Vec<_> = absent.into_iter().map(|mount| mount.record.client).collect();
+    assert_eq!(clients, [imitated, imitator]);
+}
+
+#[test]
+fn fence_from_before_the_fields_still_holds() {
+    let mut node = Node::with_sessions(0);
+    node.apply(LogBody::RaiseFeatureLevel {
+        level: level::SESSION_FIELDS - 1,
+    });
+    let client = SessionClient::mount(MountId(7), None, "a", "/mnt".as_ref());
+    let too_early = ApplyResult::Outcome(Err(FsError::NotSupported));
+    assert_eq!(open_with_fields(&mut node, 1, &client), too_early);
+    assert_eq!(open(&mut node, 7, 1), DONE);
+    assert_eq!(fence(&mut node, 1), DONE);
+    node.apply(LogBody::RaiseFeatureLevel {
+        level: level::SESSION_FIELDS,
+    });
+    assert_eq!(open_with_fields(&mut node, 2, &client), FENCED);
+    assert_eq!(node.view().absent_mounts().unwrap()[0].record.client, client);
 }
 
 #[test]

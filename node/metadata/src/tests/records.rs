@@ -269,6 +269,41 @@ fn credential_encoding_is_stable() {
     );
 }
 
+#[test]
+fn sessions_keep_their_layouts() {
+    let text = "mount on a:/m (version 1, process 2, machine 3/4, identity 5)";
+    let record = SessionRecord {
+        client: session_client::sentence::parse(text),
+        opened: Timestamp {
+            seconds: 3,
+            nanoseconds: 7,
+        },
+        ended: None,
+        chunk_low_water: 8,
+    };
+    let mount = crate::AbsentMount {
+        session: SessionId(9),
+        record: record.clone(),
+        token: Some(TokenId(10)),
+        earlier: vec![SessionId(11)],
+        fenced: None,
+    };
+    let described = [&[text.len() as u8], text.as_bytes(), &[6, 7, 0, 8]].concat();
+    let facts = [1, 1, 5, 1, 3, 4, 1, 1, b'a', 1, 2, b'/', b'm', 1, 1, b'1'];
+    let with_facts = [&facts[..], &described].concat();
+    for (feature_level, layout, fields) in [
+        (level::SESSION_FIELDS - 1, 1, described),
+        (level::SESSION_FIELDS, 2, with_facts),
+    ] {
+        assert_layout(&record, feature_level, &[&[layout], &fields]);
+        assert_layout(
+            &mount,
+            feature_level,
+            &[&[layout, 9], &fields, &[1, 10, 1, 11, 0]],
+        );
+    }
+}
+
 /// Returns a node below [`level::RECORDS`], and a file that is under a quota and has changed since a
 /// snapshot.
 fn earlier_node() -> (Node, InodeNumber) {

@@ -12,7 +12,7 @@ use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 use quorumfs_api::backups::BackupJobView;
 use quorumfs_api::health::ClusterState;
-use quorumfs_api::load::{MountRates, location_and_version};
+use quorumfs_api::load::MountRates;
 use quorumfs_api::metrics::{
     ClusterIndicators, CompactionReport, HardwareReport, HttpRow, LinkRow, MetricsReport, MountRow,
     OperationRow, ReplicationReport, S3Row,
@@ -418,7 +418,7 @@ fn links(families: &mut Families, rows: &[LinkRow]) {
 
 /// These are gauges, because a sum of counters would fall whenever a mount ends or drops out of the busiest.
 fn load(families: &mut Families, rows: &[MountRow]) {
-    let mounts = busiest(rows, |row| Some(location_and_version(&row.description).0));
+    let mounts = busiest(rows, |row| Some(&row.location));
     let tokens = busiest(rows, |row| row.token.as_deref());
     for (label, ranked) in [("mount", mounts), ("token", tokens)] {
         let mut add = |name: &str, help: &str, value: fn(&MountRates) -> Option<f64>| {
@@ -528,7 +528,11 @@ mod tests {
     fn labels_of_mounts_are_bounded() {
         let row = |number: u32| MountRow {
             session: String::new(),
-            description: format!("mount on h{}:/mnt (version 1, process {number})", number / 2),
+            description: String::new(),
+            location: format!("h{}:/mnt", number / 2),
+            host: None,
+            mount_point: None,
+            version: None,
             age_ms: 0,
             certificate_expires_unix_s: None,
             statistics: Default::default(),

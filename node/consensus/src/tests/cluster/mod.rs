@@ -30,7 +30,9 @@ use quorumfs_metadata::{ApplyResult, LogBody, LogCommand};
 fn sessions(node: &TestNode) -> BTreeMap<u64, String> {
     let view = node.metadata().view();
     let sessions = view.sessions().unwrap().into_iter();
-    sessions.map(|(id, record)| (id.0, record.description)).collect()
+    sessions
+        .map(|(id, record)| (id.0, record.client.description))
+        .collect()
 }
 
 /// Returns the sessions that [`Cluster::open_sessions`] has opened up to `end`.

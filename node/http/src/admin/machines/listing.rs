@@ -233,7 +233,7 @@ impl Inventory {
             }
         }
         for mount in &self.mounts {
-            let host = mount.host().unwrap_or(&mount.location);
+            let host = mount.host.as_deref().unwrap_or(&mount.location);
             let machine = match &mount.machine {
                 Some(id) => list.known(id),
                 // The mount may be from before the upgrade of that machine.

@@ -6,7 +6,7 @@
 //!   [`FORGOTTEN_MAX`] and [`FENCES_MAX`]. Only a new fence displaces an old one, so no client can cause
 //!   that.
 
-use quorumfs_proto::{MachineId, MountId, MountOrigin, SessionId, Timestamp};
+use quorumfs_proto::{MachineId, MountId, SessionId, Timestamp};
 
 use crate::apply::writer::RowWriter;
 use crate::command::ApplyResult;
@@ -63,7 +63,9 @@ impl RowWriter {
         // queue.
         if self.summary.feature_level >= level::RESUMPTION {
             for (session, record) in self.collect::<Sessions>(KeyRange::ALL, usize::MAX)? {
-                if MountOrigin::of_description(&record.description)
+                if record
+                    .client
+                    .origin
                     .is_some_and(|origin| origin.machine == machine)
                 {
                     self.put::<Successors>(&session, &FENCED);
@@ -79,7 +81,7 @@ impl RowWriter {
         id: MountId,
         mut mount: AbsentMount,
     ) -> Result<(), Failure> {
-        let origin = MountOrigin::of_description(&mount.record.description);
+        let origin = mount.record.client.origin;
         if let Some(origin) = origin.filter(|origin| origin.machine == machine && mount.fenced.is_none()) {
             for ended in mount.sessions() {
                 self.end_session(ended, false)?;
@@ -115,7 +117,7 @@ impl RowWriter {
     pub(super) fn note_absence(&mut self, session: SessionId) -> Result<(), StorageFault> {
         if self.summary.feature_level >= level::FAILOVER
             && let Some(record) = self.get::<Sessions>(&session)?
-            && let Some(id) = MountId::of_description(&record.description)
+            && let Some(id) = record.client.identity
         {
             let before = self.get::<AbsentMounts>(&id)?;
             let earlier = before.iter().flat_map(AbsentMount::sessions);

@@ -1,7 +1,7 @@
 //! The life cycle of a session: it is opened, then ended, and finally forgotten together with the results
 //! stored in its lanes.
 
-use quorumfs_proto::SessionId;
+use quorumfs_proto::{FsError, SessionClient, SessionId, Timestamp};
 
 use crate::apply::writer::RowWriter;
 use crate::command::{ApplyResult, SessionKey};
@@ -10,19 +10,43 @@ use crate::limits::{COMMAND_FREED_EXTENTS_MAX, level};
 use crate::sessions::mounts::Successors;
 use crate::store::overlay::KeyRange;
 use crate::tables::{Departed, Lanes, SessionKeys, SessionRecord, Sessions, Silences};
+use crate::tokens::TokenId;
+
+/// What a client presents to open a session.
+#[derive(Clone, Copy)]
+pub(crate) enum Proof<'a> {
+    Nothing,
+    Key(&'a SessionKey),
+    KeyAndToken(&'a SessionKey, TokenId),
+}
 
 impl RowWriter {
-    pub(crate) fn open_session(
+    /// Opens the session of a client, unless that is fenced. `stamp` is the leader's clock.
+    pub(crate) fn admit(
         &mut self,
+        stamp: Timestamp,
         session: SessionId,
-        description: &str,
+        client: &SessionClient,
+        proof: Proof,
     ) -> Result<ApplyResult, Failure> {
+        if self.is_fenced(client)? {
+            return Err(FsError::AccessDenied.into());
+        }
+        match proof {
+            Proof::KeyAndToken(key, token) => self.open_scoped_session(stamp, session, client, key, token),
+            _ if self.session_token(session).is_some() => Ok(ApplyResult::WrongKey),
+            Proof::Key(key) => self.open_session_with_key(session, client, key),
+            Proof::Nothing => self.open_session(session, client),
+        }
+    }
+
+    fn open_session(&mut self, session: SessionId, client: &SessionClient) -> Result<ApplyResult, Failure> {
         match self.get::<Sessions>(&session)? {
             Some(record) if record.ended.is_some() => Ok(ApplyResult::UnknownSession),
             Some(_) => Ok(ApplyResult::Done),
             None => {
                 let record = SessionRecord {
-                    description: description.to_owned(),
+                    client: client.clone(),
                     opened: self.now,
                     ended: None,
                     chunk_low_water: 0,
@@ -41,15 +65,15 @@ impl RowWriter {
     pub(crate) fn open_session_with_key(
         &mut self,
         session: SessionId,
-        description: &str,
+        client: &SessionClient,
         key: &SessionKey,
     ) -> Result<ApplyResult, Failure> {
         match self.get::<SessionKeys>(&session)? {
             Some(known) if known != *key => return Ok(ApplyResult::WrongKey),
-            Some(_) => return self.open_session(session, description),
+            Some(_) => return self.open_session(session, client),
             None => {}
         }
-        let opened = self.open_session(session, description)?;
+        let opened = self.open_session(session, client)?;
         if opened == ApplyResult::Done {
             self.put::<SessionKeys>(&session, key);
             self.put_mark(session, self.index);
@@ -62,10 +86,10 @@ impl RowWriter {
     pub(crate) fn open_content_session(
         &mut self,
         session: SessionId,
-        description: &str,
+        client: &SessionClient,
         key: &SessionKey,
     ) -> Result<ApplyResult, Failure> {
-        let opened = self.open_session_with_key(session, description, key)?;
+        let opened = self.open_session_with_key(session, client, key)?;
         if opened == ApplyResult::Done {
             self.put_mark(session, u64::MAX);
         }

@@ -5,3 +5,5 @@ pub(crate) mod fences;
 pub(crate) mod life_cycle;
 pub(crate) mod resumption;
 pub(crate) mod write_leases;
+
+pub(crate) use life_cycle::Proof;

@@ -89,7 +89,7 @@ impl RowWriter {
         &mut self,
         stamp: Timestamp,
         session: SessionId,
-        description: &str,
+        client: &quorumfs_proto::SessionClient,
         key: &SessionKey,
         token: TokenId,
     ) -> Result<ApplyResult, Failure> {
@@ -121,7 +121,7 @@ impl RowWriter {
         }
         self.put::<SessionTokens>(&session, &token);
         self.scopes_mut().sessions.insert(session, token);
-        self.open_session_with_key(session, description, key)
+        self.open_session_with_key(session, client, key)
     }
 
     /// Removes the binding of a session that is being forgotten.
