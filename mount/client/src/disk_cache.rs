@@ -18,7 +18,6 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use nix::fcntl::{Flock, FlockArg};
 use quick_cache::sync::Cache;
 use quick_cache::{DefaultHashBuilder, Lifecycle, Weighter};
 use quorumfs_proto::chunk::block_crcs;
@@ -50,7 +49,7 @@ pub struct DiskCache {
     /// The space that the file of each chunk takes.
     files: Cache<ChunkId, u64, Space, DefaultHashBuilder, Removal>,
     writes: Arc<Semaphore>,
-    _lock: Flock<File>,
+    _lock: File,
 }
 
 #[derive(Clone, Debug)]
@@ -84,7 +83,7 @@ impl DiskCache {
         // The cache holds data that not every user may read.
         create_private_dirs(folder)?;
         let lock = File::create(folder.join("lock"))?;
-        let lock = Flock::lock(lock, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| error)?;
+        lock.try_lock()?;
         let mut found = find(folder)?;
         found.sort_by_key(|(_, _, used)| *used);
         let folder: Arc<Path> = folder.into();

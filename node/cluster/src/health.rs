@@ -411,7 +411,7 @@ impl HealthMonitor {
             .collect()
     }
 
-    /// Returns the longest time between two probes of a peer while this node runs.
+    /// Returns the maximum interval between two probes of a peer while this node runs.
     fn round(&self) -> Duration {
         self.interval + REQUEST_TIMEOUT
     }

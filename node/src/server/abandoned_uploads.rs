@@ -13,13 +13,24 @@ const INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Starts the job. Without unfinished uploads, a pass is one local read.
 pub(super) fn start(node: &Arc<Node>, gateway: &Gateway) {
+    let job = Job {
+        node: node.clone(),
+        gateway: gateway.clone(),
+    };
     node.tasks()
-        .worker("abandoned-uploads", &(node.clone(), gateway.clone()))
+        .worker("abandoned-uploads", &job)
         .every(INTERVAL)
         .start_with_state(pass);
 }
 
-async fn pass((node, gateway): (Arc<Node>, Gateway), abandoned: &mut AbandonedUploads) -> StepResult {
+#[derive(Clone)]
+struct Job {
+    node: Arc<Node>,
+    gateway: Gateway,
+}
+
+async fn pass(job: Job, abandoned: &mut AbandonedUploads) -> StepResult {
+    let Job { node, gateway } = job;
     if let Some(parts) = node.parts().filter(|parts| parts.context.consensus.is_leader()) {
         let buckets = parts.context.view().upload_buckets();
         let buckets = buckets.context("cannot search for abandoned S3 uploads")?;

@@ -58,12 +58,12 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
     let sweeper = Sweeper::start(context, &repair, Duration::from_secs(config.sweep_interval_s));
     start_mover(context, repair.clone());
     shrink::start(context);
-    let receivers = (
-        Arc::new(Mutex::new(state.applied)),
-        recovery.clone(),
-        sweeper.clone(),
-    );
-    tasks.supervise("applied-effects", receivers, dispatch_effects);
+    let dispatch = EffectDispatch {
+        applied: Arc::new(Mutex::new(state.applied)),
+        recovery: recovery.clone(),
+        sweeper: sweeper.clone(),
+    };
+    tasks.supervise("applied-effects", dispatch, dispatch_effects);
 
     // The members.
     let clock = ClockMonitor::new(config.ntp.clone(), Duration::from_millis(config.ntp_interval_ms));
@@ -164,14 +164,21 @@ fn start_auditor(context: &Arc<Context>, config: &Config, node: Arc<Node>) -> Ar
     })
 }
 
+/// The source of the effects of applied entries, and their receivers.
+#[derive(Clone)]
+struct EffectDispatch {
+    applied: Arc<Mutex<mpsc::Receiver<AppliedEffects>>>,
+    recovery: Arc<Recovery>,
+    sweeper: Arc<Sweeper>,
+}
+
 /// Tells recovery and the sweeper which chunks the applied entries have referenced or released.
-async fn dispatch_effects(
-    (applied, recovery, sweeper): (
-        Arc<Mutex<mpsc::Receiver<AppliedEffects>>>,
-        Arc<Recovery>,
-        Arc<Sweeper>,
-    ),
-) {
+async fn dispatch_effects(dispatch: EffectDispatch) {
+    let EffectDispatch {
+        applied,
+        recovery,
+        sweeper,
+    } = dispatch;
     let mut applied = applied.lock().await;
     while let Some(effects) = applied.recv().await {
         if let AppliedEffects::Entries { index, named, dead } = &effects {

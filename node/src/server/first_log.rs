@@ -14,9 +14,16 @@ use quorumfs_runtime::{Step, StepResult};
 /// Interval at which a new node checks whether its log has been initialized.
 const TOOK_PART_INTERVAL: Duration = Duration::from_millis(250);
 
+#[derive(Clone)]
+struct LogWatch {
+    node: Arc<Node>,
+    consensus: Consensus,
+}
+
 /// Records in the data directory that a log exists. If the log later disappears, the node knows that it has
 /// lost its Raft state.
-async fn note_took_part((node, consensus): (Arc<Node>, Consensus)) -> StepResult {
+async fn note_took_part(watch: LogWatch) -> StepResult {
+    let LogWatch { node, consensus } = watch;
     if !node.directory().took_part() {
         if consensus.is_empty() {
             return Ok(Step::Idle);
@@ -50,7 +57,10 @@ pub(super) async fn begin_log(
         }
     }
 
-    let logged = (node.clone(), consensus.clone());
+    let watch = LogWatch {
+        node: node.clone(),
+        consensus: consensus.clone(),
+    };
     let tasks = node.tasks();
     if is_new && config.election_ms.is_some() && membership.initial_members.last() == Some(node.own()) {
         let usual_timeout = Duration::from_millis(Timings::default().election_ms_min);
@@ -60,7 +70,7 @@ pub(super) async fn begin_log(
             .start(Consensus::hasten_first_election);
     }
     tasks
-        .worker("took-part", &logged)
+        .worker("took-part", &watch)
         .now_and_every(TOOK_PART_INTERVAL)
         .start(note_took_part);
     Ok(())

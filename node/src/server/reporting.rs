@@ -28,7 +28,13 @@ pub(super) fn start(node: &Arc<Node>, summary_interval: Duration) {
     let weak = Arc::downgrade(node);
     node.metrics().start(tasks);
     tasks
-        .worker("metrics-summary", &(weak.clone(), summary_interval))
+        .worker(
+            "metrics-summary",
+            &Summaries {
+                node: weak.clone(),
+                interval: summary_interval,
+            },
+        )
         .every(summary_interval)
         .start_with_state(log_summary);
     tasks
@@ -38,28 +44,52 @@ pub(super) fn start(node: &Arc<Node>, summary_interval: Duration) {
     // Each receiver has its own job, so that one that hangs does not delay the other.
     if node.notifier().webhook(Source::Node).is_some() {
         tasks
-            .worker("notifications", &(weak.clone(), Source::Node))
+            .worker(
+                "notifications",
+                &Notifications {
+                    node: weak.clone(),
+                    source: Source::Node,
+                },
+            )
             .start_with_state(notify);
     }
     tasks
-        .worker("cluster-notifications", &(weak, Source::Cluster))
+        .worker(
+            "cluster-notifications",
+            &Notifications {
+                node: weak,
+                source: Source::Cluster,
+            },
+        )
         .start_with_state(notify);
 }
 
-async fn log_summary((node, interval): (Weak<Node>, Duration), totals: &mut [u64; 7]) -> StepResult {
-    if let Some(report) = node.upgrade().and_then(|node| node.reading()) {
-        summary::log(&report, interval, totals);
+#[derive(Clone)]
+struct Summaries {
+    node: Weak<Node>,
+    interval: Duration,
+}
+
+async fn log_summary(job: Summaries, totals: &mut [u64; 7]) -> StepResult {
+    if let Some(report) = job.node.upgrade().and_then(|node| node.reading()) {
+        summary::log(&report, job.interval, totals);
     }
     Ok(Step::Idle)
 }
 
-async fn notify((node, source): (Weak<Node>, Source), progress: &mut Option<Progress>) -> StepResult {
-    let Some(node) = node.upgrade() else {
+#[derive(Clone)]
+struct Notifications {
+    node: Weak<Node>,
+    source: Source,
+}
+
+async fn notify(job: Notifications, progress: &mut Option<Progress>) -> StepResult {
+    let Some(node) = job.node.upgrade() else {
         return Ok(Step::Done);
     };
     let notifier = node.notifier();
     let monitor = node.parts().map(|parts| &*parts.health);
-    notifier.prepare(source, progress, monitor).await;
+    notifier.prepare(job.source, progress, monitor).await;
     if let Some(progress) = progress
         && !node.is_outside()
     {

@@ -200,7 +200,8 @@ impl LayoutTable {
             LayoutChange::SetSettings(settings) => next.settings = *settings,
             LayoutChange::BeginPaused(group) => next = LayoutTable::paused(group.clone()),
             LayoutChange::Resume(members) => {
-                (next.members, next.settings) = (members.clone(), LayoutSettings::default())
+                next.members = members.clone();
+                next.settings = LayoutSettings::default();
             }
         }
         next.epoch = index;

@@ -224,7 +224,8 @@ impl Site {
                 "crash; mount_again; test ! -e /mnt/shared/quorumfs-recovered",
             );
             self.assert_kept(old, before, taken_over);
-            (old, new, before) = (new, old, taken_over);
+            std::mem::swap(&mut old, &mut new);
+            before = taken_over;
         }
         self.finish(old, before);
     }

@@ -39,7 +39,7 @@ const MIB: u64 = 1 << 20;
 /// The file that must survive, and its length.
 const KEPT: &str = "/kept";
 const KEPT_BYTES: usize = 100_000;
-/// The longest time without an answer, which includes a restart and an election.
+/// Maximum time without an answer, which includes a restart and an election.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// What the metadata and the chunks of an empty cluster may take beyond those of a new one.
 const LEFTOVER_BYTES_MAX: u64 = 6 * MIB;

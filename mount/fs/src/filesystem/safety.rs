@@ -82,7 +82,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Like [`Filesystem::commit_or_save`], but if neither works, waits for the cluster or for space on the
-    /// local disk. Fails if the cluster then refuses a change for good, or after the timeout of calls. It is
+    /// local disk. Fails if the cluster then rejects a change, or after the timeout of calls. It is
     /// safe to drop.
     pub async fn make_safe(self: &Arc<Self>, limit: Duration) -> Result<(), FsError> {
         if self.commit_or_save(limit).await != Safety::InMemory {

@@ -400,7 +400,7 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    /// Leaves all uncommitted changes on the local disk for good, because one is about to be dropped.
+    /// Keeps all uncommitted changes on the local disk permanently, because one is about to be dropped.
     pub(super) async fn keep_on_disk(&self) {
         let keep = |this: &Self, directory: &mut Option<Directory>| {
             if !this.saves.has_kept.swap(true, Relaxed) || directory.is_some() {

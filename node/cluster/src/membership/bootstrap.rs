@@ -122,7 +122,13 @@ pub fn watch_members(
     let relocations = Relocations::new(context, own, config);
     context
         .tasks
-        .worker("members", &(relocations.clone(), waiting_for.clone()))
+        .worker(
+            "members",
+            &MemberPoll {
+                relocations: relocations.clone(),
+                waiting_for: waiting_for.clone(),
+            },
+        )
         .now_and_every(STRANGER_INTERVAL)
         .start_with_state(poll_members);
     relocations
@@ -138,10 +144,18 @@ struct LastRound {
     calm_intervals: u32,
 }
 
-async fn poll_members(
-    (relocations, waiting_for): (Arc<Relocations>, WaitReason),
-    last: &mut LastRound,
-) -> StepResult {
+/// What [`poll_members`] works on.
+#[derive(Clone)]
+struct MemberPoll {
+    relocations: Arc<Relocations>,
+    waiting_for: WaitReason,
+}
+
+async fn poll_members(poll: MemberPoll, last: &mut LastRound) -> StepResult {
+    let MemberPoll {
+        relocations,
+        waiting_for,
+    } = poll;
     let Relocations {
         context, own, config, ..
     } = &*relocations;

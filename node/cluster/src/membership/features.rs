@@ -26,15 +26,27 @@ const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Starts to raise the level while this node leads.
 pub fn start(context: &Arc<Context>, space: &Arc<SpaceMonitor>) {
+    let raiser = Raiser {
+        context: context.clone(),
+        space: space.clone(),
+    };
     context
         .tasks
-        .worker("feature-level", &(context.clone(), space.clone()))
+        .worker("feature-level", &raiser)
         .now_and_every(POLL_INTERVAL)
         .while_leading(&context.consensus)
         .start(step);
 }
 
-async fn step((context, space): (Arc<Context>, Arc<SpaceMonitor>)) -> StepResult {
+#[derive(Clone)]
+struct Raiser {
+    context: Arc<Context>,
+    /// Knows the level of each member.
+    space: Arc<SpaceMonitor>,
+}
+
+async fn step(raiser: Raiser) -> StepResult {
+    let Raiser { context, space } = raiser;
     // A leader that has just started rejects commands until it has recovered its state.
     if context.consensus.why_not_participating().is_some() {
         return Ok(Step::Rest(FIRST_POLL_INTERVAL));

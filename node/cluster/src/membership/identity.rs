@@ -14,7 +14,6 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::{AccessFlags, access};
 use parking_lot::Mutex;
 use quorumfs_proto::{Addresses, ClusterId, Member, NodeId};
@@ -154,7 +153,7 @@ pub struct DataDirectory {
     // Locked for reading, and while the file is written.
     identity: Mutex<Identity>,
     marked_disk: Option<PathBuf>,
-    _lock: Flock<File>,
+    _lock: File,
 }
 
 impl DataDirectory {
@@ -201,7 +200,7 @@ impl DataDirectory {
         DataDirectory::load(path, slot, lock)
     }
 
-    fn load(path: &Path, slot: u16, lock: Flock<File>) -> Result<DataDirectory, IdentityError> {
+    fn load(path: &Path, slot: u16, lock: File) -> Result<DataDirectory, IdentityError> {
         let identity = read(path, slot)?;
         Ok(DataDirectory {
             path: path.to_path_buf(),
@@ -374,9 +373,10 @@ pub(super) fn io(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error)
     move |error| IdentityError::Io { what, path, error }
 }
 
-fn take_lock(file: File, directory: &Path) -> Result<Flock<File>, IdentityError> {
-    Flock::lock(file, FlockArg::LockExclusiveNonblock)
-        .map_err(|_| IdentityError::InUse(directory.to_path_buf()))
+fn take_lock(file: File, directory: &Path) -> Result<File, IdentityError> {
+    file.try_lock()
+        .map_err(|_| IdentityError::InUse(directory.to_path_buf()))?;
+    Ok(file)
 }
 
 /// Reads the identity in `directory`, and checks that it belongs to `slot`.

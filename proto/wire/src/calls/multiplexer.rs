@@ -396,7 +396,8 @@ where
         };
         for (call_id, call) in &mut state.outstanding {
             if *call_id >= pending_from {
-                (call.last_sent_at, call.resend_after) = (now, resend.after_max)
+                call.last_sent_at = now;
+                call.resend_after = resend.after_max;
             } else {
                 call.resend_after = resend.after
             }

@@ -171,7 +171,8 @@ impl ScrubPass {
             MAGIC => {}
             MAGIC_1 if pass.is_unfinished() => pass.aged_unix_ms = pass.began_unix_ms,
             MAGIC_1 => {
-                (pass.age_ms, pass.aged_unix_ms) = (pass.completed_duration_ms, pass.completed_unix_ms)
+                pass.age_ms = pass.completed_duration_ms;
+                pass.aged_unix_ms = pass.completed_unix_ms;
             }
             _ => return None,
         }
