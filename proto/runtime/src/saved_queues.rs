@@ -23,6 +23,9 @@ pub const MOUNT_POINT: &str = "mount-point";
 pub const CREDENTIAL: &str = "credential";
 /// The file with the reason why the changes will never be applied in place.
 pub const REFUSAL: &str = "refusal";
+/// The [`REFUSAL`] of a damaged queue whose intact parts have been recovered.
+pub const SALVAGED: &str = "their file on the local disk is damaged. What is intact has been recovered already, \
+    so you may remove this directory";
 
 /// Returns the directory that has the saved queues of this user.
 pub fn location() -> Option<PathBuf> {

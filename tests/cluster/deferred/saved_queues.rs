@@ -295,7 +295,11 @@ fn damaged_queue_says_so_and_yields_what_is_intact() {
     );
     let expected = "hit.partial (bytes 4097-8192\n---whole-a\0c";
     assert_eq!(shell(&cluster.script_in(next.directory(), &script)), expected);
-    assert!(shell(&status).contains("recovered already"));
+    let shown = shell(&status);
+    assert!(
+        shown.contains("recovered already") && !shown.contains("recover="),
+        "{shown}"
+    );
 }
 
 #[test]

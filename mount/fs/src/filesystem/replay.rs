@@ -32,8 +32,6 @@ use crate::{Durability, FsOptions, Synchronous};
 const PREDECESSOR_WAIT: Duration = Duration::from_secs(15);
 
 const FENCED: &str = "an administrator has fenced their mount";
-const SALVAGED: &str = "their file on the local disk is damaged. What is intact has been recovered already, \
-    so you may remove this directory";
 
 impl Filesystem<Client> {
     /// Commits the saved queues of the earlier mounts in this one's place, oldest first, with clients that
@@ -252,7 +250,7 @@ pub async fn recover_saved_queue(path: &Path, client: Client) -> anyhow::Result<
         .await?;
     if is_kept {
         // Most bytes of a damaged block are usually right, and this is their only copy.
-        blocking(move || directory.refuse(SALVAGED)).await?;
+        blocking(move || directory.refuse(quorumfs_runtime::saved_queues::SALVAGED)).await?;
     } else {
         blocking(move || directory.remove()).await??;
     }

@@ -8,7 +8,7 @@ use clap::Args;
 use quorumfs_api::load::SYNC_ATTRIBUTE;
 use quorumfs_local::output::{printable, printable_path, quoted, say_aside};
 use quorumfs_proto::codec;
-use quorumfs_runtime::saved_queues::{QUEUE, SavedQueue};
+use quorumfs_runtime::saved_queues::{QUEUE, SALVAGED, SavedQueue};
 use rustix::io::Errno;
 
 #[derive(Debug, Args)]
@@ -41,6 +41,7 @@ pub fn run(wanted: &SyncArgs) -> anyhow::Result<()> {
 pub fn describe(saved: &SavedQueue) -> String {
     let (path, mount_point) = (printable_path(&saved.path), printable_path(&saved.mount_point));
     let fate = match &saved.refusal {
+        Some(reason) if reason == SALVAGED => return format!("uncommitted changes of {mount_point} are kept in {path}, because {reason}"),
         Some(reason) => format!("They are not applied in place, because {}. To keep their data", printable(reason)),
         None if is_damaged(saved) => "No mount will commit them, because their file is damaged. To keep what is intact".to_owned(),
         None => "A mount of the same directory there, with the same token, commits them. If none ever will, and you need their data".to_owned(),
