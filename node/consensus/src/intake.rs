@@ -13,6 +13,9 @@
 //!
 //! openraft does nothing else while it saves a vote, not even a purge. So in this state, a request with a new
 //! vote waits until no other write is waiting for space.
+//!
+//! If no purge can free that space, only a snapshot helps. A new leader sends one only after it has learnt that
+//! its log does not continue this node's, so that conflict is reported without waiting ([`Stream::conflict`]).
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +27,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::log::LogStore;
-use super::types::TypeConfig;
+use super::types::{LogId, TypeConfig};
 
 /// Interval at which a waiting request checks whether other streams have freed space.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -112,6 +115,29 @@ impl Drop for Replies {
 }
 
 impl Stream {
+    /// Returns the entry before `request`, if the log waits for space and ends before that entry. `applied`
+    /// returns the index of the metadata, which is ahead of the log just after a snapshot.
+    ///
+    /// A conflict acknowledges neither entries nor a leader, so it needs no saved vote.
+    pub fn conflict(
+        &self,
+        request: &AppendEntriesRequest<TypeConfig>,
+        applied: impl FnOnce() -> u64,
+    ) -> Option<LogId> {
+        // The entries of an earlier request may not have reached the log yet.
+        let is_idle = self.answers.upgrade()?.unanswered.lock().is_empty();
+        if !is_idle || !self.intake.log.waits_for_space() {
+            return None;
+        }
+        let applied = applied();
+        let log = self.intake.log.index();
+        let is_current = log.vote.is_none_or(|own| own <= request.vote);
+        let last = log.last_log_id().map_or(0, |last| last.index).max(applied);
+        request
+            .prev_log_id
+            .filter(|previous| is_current && previous.index > last)
+    }
+
     /// Waits until `request`, whose size is `bytes`, is admitted. Returns false if the response side is gone.
     pub async fn admit(&self, request: &AppendEntriesRequest<TypeConfig>, bytes: u64) -> bool {
         let bytes = if request.entries.is_empty() { 0 } else { bytes };

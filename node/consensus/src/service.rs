@@ -9,7 +9,9 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt as _};
 use openraft::async_runtime::WatchReceiver as _;
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{
+    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest,
+};
 use parking_lot::Mutex;
 use quorumfs_wire as wire;
 use serde::de::DeserializeOwned;
@@ -20,7 +22,7 @@ use super::network::{Addressed, SnapshotHeader, from_wire, to_wire};
 use super::repeats::Previous;
 use super::rescue::rescue_content;
 use super::snapshot::{ReceiveError, Snapshot, SnapshotData, receive_header, receive_rows};
-use super::types::{TypeConfig, Vote, VoterId};
+use super::types::{LogId, TypeConfig, Vote, VoterId};
 use super::vote_request::WireVoteRequest;
 use quorumfs_content::ContentStore;
 use quorumfs_metadata::{StorageFault, View};
@@ -40,6 +42,31 @@ fn body<T: DeserializeOwned>(this: VoterId, message: &wire::RaftMessage) -> Resu
 
 fn stopped(error: impl ToString) -> Status {
     Status::unavailable(error.to_string())
+}
+
+/// Why a request with entries does not reach openraft.
+enum Refusal {
+    /// The log lacks this entry, which precedes the request.
+    Conflict(LogId),
+    Failed(Status),
+}
+
+impl From<Status> for Refusal {
+    fn from(status: Status) -> Refusal {
+        Refusal::Failed(status)
+    }
+}
+
+impl Refusal {
+    fn response(self) -> Result<wire::RaftMessage, Status> {
+        match self {
+            Refusal::Conflict(missing) => {
+                let answer: StreamAppendResult<TypeConfig> = Err(StreamAppendError::Conflict(missing));
+                Ok(to_wire(&answer))
+            }
+            Refusal::Failed(status) => Err(status),
+        }
+    }
 }
 
 impl Consensus {
@@ -72,7 +99,7 @@ impl Consensus {
         S: Stream<Item = Result<wire::RaftMessage, Status>> + Send + 'static,
     {
         let this = self.0.id;
-        let refused: Arc<Mutex<Option<Status>>> = Arc::default();
+        let refused: Arc<Mutex<Option<Refusal>>> = Arc::default();
         let refusal = refused.clone();
         let (stream, taken) = self.0.intake.stream();
         let receiver = Arc::downgrade(&self.0);
@@ -84,21 +111,27 @@ impl Consensus {
                     let message = message?;
                     let mut request = body::<AppendEntriesRequest<TypeConfig>>(this, &message)?;
                     let ids = request.entries.iter().map(|entry| entry.log_id);
-                    Consensus(
+                    let receiver = Consensus(
                         receiver
                             .upgrade()
                             .ok_or_else(|| stopped("the node has stopped"))?,
-                    )
-                    .check_log_ids(&request.vote, request.prev_log_id.into_iter().chain(ids))?;
+                    );
+                    receiver.check_log_ids(&request.vote, request.prev_log_id.into_iter().chain(ids))?;
+                    let conflict = stream.conflict(&request, || receiver.0.metadata.view().index());
+                    // A request that waits must not keep a stopped node alive.
+                    drop(receiver);
+                    if let Some(missing) = conflict {
+                        return Err(Refusal::Conflict(missing));
+                    }
                     if !stream.admit(&request, message.payload.len() as u64).await {
-                        return Err(Status::cancelled("the response stream was closed"));
+                        return Err(Status::cancelled("the response stream was closed").into());
                     }
                     stream.defer(&mut request);
                     Ok(request)
                 }
             })
-            .scan(refused, |refused, request: Result<_, Status>| {
-                let request = request.map_err(|status| *refused.lock() = Some(status)).ok();
+            .scan(refused, |refused, request: Result<_, Refusal>| {
+                let request = request.map_err(|refusal| *refused.lock() = Some(refusal)).ok();
                 futures::future::ready(request)
             });
         let heard = self.0.last_leader_contact.clone();
@@ -116,7 +149,10 @@ impl Consensus {
         });
         // The refusal is read after the responses before it have been sent.
         let refusal = futures::stream::once(async move { refusal.lock().take() });
-        Box::pin(answers.chain(refusal.filter_map(|status| futures::future::ready(status.map(Err)))))
+        Box::pin(
+            answers
+                .chain(refusal.filter_map(|refusal| futures::future::ready(refusal.map(Refusal::response)))),
+        )
     }
 
     /// Handles `Vote`.

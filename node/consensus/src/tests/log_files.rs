@@ -510,7 +510,19 @@ async fn purge_unblocks_appends_on_full_disk() {
         leader_commit: Some(log_id(1, last + 1)),
     };
     let mut question = request(Vec::new());
+    // A new leader learns at once if its log begins after this one, so that it sends a snapshot.
+    let far = log_id(2, last + 1);
+    let probe = |term, previous| AppendEntriesRequest {
+        vote: vote(term, 0),
+        prev_log_id: Some(previous),
+        ..request(Vec::new())
+    };
+    assert_eq!(stream.conflict(&probe(2, far), || 0), Some(far));
+    assert_eq!(stream.conflict(&probe(2, far), || far.index), None);
+    assert_eq!(stream.conflict(&probe(2, log_id(1, last)), || 0), None);
+    assert_eq!(stream.conflict(&probe(0, far), || 0), None);
     assert!(stream.admit(&question, 100).await);
+    assert_eq!(stream.conflict(&probe(2, far), || 0), None);
     stream.defer(&mut question);
     assert_eq!(question.leader_commit, None);
     let mut more = request(vec![large(index)]);
