@@ -5,6 +5,7 @@ use std::fs;
 use std::process::{Command, Stdio};
 
 use quorumfs_tests::environment::{HANG, binary, wait_for};
+use quorumfs_tests::healing::ask;
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::{Browser, Cluster, Random, Sandbox};
 use serde_json::Value;
@@ -277,4 +278,30 @@ fn pages_show_no_reversed_name() {
     browser.open(&format!("http://{}/browse/", cluster.http(1).address()));
     browser.wait_text("photo?gpj.exe");
     browser.assert_no_errors();
+}
+
+#[test]
+fn mount_point_changes_no_other_fact() {
+    let sandbox = Sandbox::light("names-facts");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    cluster.wait_feature_level();
+    let mut point = sandbox.make_directory("a:b (version 0.1.0, process 1, machine 2/3, identity 1)");
+    // A description has no room for all of this path, so only a field can report it.
+    while point.as_os_str().len() < 1000 {
+        point.push("long-name");
+    }
+    fs::create_dir_all(&point).expect("make the mount point");
+    let plain = cluster.mount_with(MountOptions::default());
+    let imitating = cluster.mount_with(MountOptions::at(&point));
+    let mounts = ask(&cluster, cluster.leader(), "/mounts");
+    let mounts = mounts.as_array().expect("a list");
+    let [expected, found] = [&plain, &imitating].map(|mount| {
+        let directory = mount.directory().to_str().expect("UTF-8");
+        let listed = mounts.iter().find(|listed| listed["mount_point"] == directory);
+        listed.unwrap_or_else(|| panic!("{directory} is not in {mounts:?}"))
+    });
+    for fact in ["host", "machine", "version"] {
+        assert!(found[fact].is_string(), "{found}");
+        assert_eq!(found[fact], expected[fact]);
+    }
 }
