@@ -236,7 +236,7 @@ build_earlier() {
     QUORUMFS_PROFILE=$profile step "building the releases $*" scripts/earlier.sh "$@"
   else
     echo "NOT TESTED: upgrades. They need the history of the repository (git fetch --unshallow)"
-    left_out='test(/^compatibility::upgrades::|::saved_queue_of_previous_release/)'
+    left_out='test(/^compatibility::upgrades::|_of_previous_release/)'
   fi
 }
 

@@ -73,6 +73,17 @@ pub enum VolumePurpose {
     },
 }
 
+/// The condition under which a worker gets a token with the purpose [`VolumePurpose::Attachment`]. The workers
+/// that have such a token for a volume *hold* it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Hold {
+    /// No other worker holds the volume.
+    Take,
+    /// This worker holds the volume, and no other does. A revoked worker thus cannot come back.
+    Keep,
+}
+
 impl TokenRole {
     /// Returns the role that programs of 0.6.0 see in a token with this name.
     pub fn of_name(name: &str) -> TokenRole {
@@ -120,6 +131,17 @@ impl TokenRole {
             TokenRole::Worker { name } | TokenRole::WorkerInvitation { name } => Some(name),
             TokenRole::Volume { worker, .. } => Some(worker),
             TokenRole::General | TokenRole::Restore | TokenRole::ShareLinks => None,
+        }
+    }
+
+    /// Returns the digest of the volume that a token in this role holds, if any.
+    pub fn held_volume(&self) -> Option<&str> {
+        match self {
+            TokenRole::Volume {
+                purpose: VolumePurpose::Attachment { digest },
+                ..
+            } => Some(digest),
+            _ => None,
         }
     }
 

@@ -16,6 +16,7 @@ use quorumfs_metadata::people::People;
 use quorumfs_metadata::{
     ApplyResult, ClusterKey, Credential, Failure, LogBody, MountToken, TokenId, TokenReach, View,
 };
+use quorumfs_proto::token_role::Hold;
 use quorumfs_proto::{FsError, InodeNumber, Machine, Refusal, SessionId};
 use quorumfs_runtime::ToEnd;
 use tracing::warn;
@@ -40,6 +41,7 @@ pub async fn create_credential(
     leader: Arc<LeaderCalls>,
     id: TokenId,
     mut credential: Box<Credential>,
+    hold: Option<Hold>,
 ) -> Decision {
     let cluster_key = ClusterKey(rand::random());
     let Some(token) = credential.mount_token() else {
@@ -48,6 +50,7 @@ pub async fn create_credential(
             LogBody::CreateCredential {
                 id,
                 credential,
+                hold,
                 cluster_key,
             },
         )
@@ -60,6 +63,7 @@ pub async fn create_credential(
         LogBody::CreateCredential {
             id,
             credential,
+            hold,
             cluster_key,
         }
     })

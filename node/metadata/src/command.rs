@@ -10,6 +10,7 @@ use quorumfs_proto::layout::LayoutChange;
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::snapshot::SnapshotAction;
+use quorumfs_proto::token_role::Hold;
 use quorumfs_proto::{
     ChunkId, Extent, FsError, InodeNumber, Machine, NewChunk, Outcome, RequestId, SessionClient, SessionId,
     Sha256, Timestamp, level,
@@ -514,6 +515,9 @@ pub enum LogBody {
         id: TokenId,
         /// The record. Its creation time is replaced by the time of the command.
         credential: Box<Credential>,
+        /// The condition for the token of a volume. Unless it is met, the entry fails with
+        /// [`FsError::WouldBlock`].
+        hold: Option<Hold>,
         /// A random key, which is stored if the cluster has none yet.
         cluster_key: ClusterKey,
     },

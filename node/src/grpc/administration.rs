@@ -82,8 +82,8 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
         }
         AdminRequest::BeginAudit => parts.auditor.begin().await.map_err(Refusal::from)?,
         AdminRequest::SetToken(id, token) => committed(parts.write_path.set_token(id, token).await)?,
-        AdminRequest::CreateCredential(id, credential) => {
-            mounts::create_credential(leader(parts).await?.clone(), id, credential).await??;
+        AdminRequest::CreateCredential(id, credential, hold) => {
+            mounts::create_credential(leader(parts).await?.clone(), id, credential, hold).await??;
         }
         AdminRequest::CreateMountToken(id, token) => {
             mounts::create_token(leader(parts).await?.clone(), id, token).await??;

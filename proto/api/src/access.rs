@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorumfs_proto::token_role::TokenRole;
+use quorumfs_proto::token_role::{Hold, TokenRole};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -74,6 +74,11 @@ pub struct TokenRequest {
     )]
     #[schema(value_type = Option<RoleFields>)]
     pub role: Option<TokenRole>,
+    /// For a volume's token with the purpose `attachment`. With `take`, it is created only if no other worker
+    /// has one for that volume. With `keep`, this worker must also have one already.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub hold: Option<Hold>,
 }
 
 impl TokenRequest {
@@ -82,6 +87,7 @@ impl TokenRequest {
         TokenRequest {
             name: role.token_name().unwrap_or_default(),
             role: Some(role),
+            hold: None,
             scope,
             directory: None,
             days: None,

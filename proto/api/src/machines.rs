@@ -5,9 +5,6 @@ use utoipa::ToSchema;
 
 use crate::access::CredentialView;
 
-/// Begins the name of a volume's token, and is followed by the worker's host name.
-pub const VOLUME_TOKEN: &str = "volume on ";
-
 /// A machine, or a name whose credentials and mounts have not reported one.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct MachineView {
@@ -94,11 +91,4 @@ pub fn is_same_host(one: &str, other: &str) -> bool {
                 .is_some_and(|(first, _)| first.eq_ignore_ascii_case(short))
     };
     one.eq_ignore_ascii_case(other) || is_short_form(one, other) || is_short_form(other, one)
-}
-
-/// Returns the machine after which the token `name` is named.
-pub fn named_after(name: &str) -> &str {
-    name.strip_prefix(VOLUME_TOKEN).map_or(name, |rest| {
-        rest.split_once(" for ").map_or(rest, |(machine, _)| machine)
-    })
 }

@@ -4,10 +4,13 @@
 use std::time::Duration;
 
 use quorumfs_tests::Sandbox;
-use quorumfs_tests::environment::{HANG, binary, tool, wait_until, wait_within, workspace_directory};
+use quorumfs_tests::environment::{
+    HANG, binary, earlier_binary, tool, wait_until, wait_within, workspace_directory,
+};
 use quorumfs_tests::machines::{Machine, machines};
 use quorumfs_tests::shell::FAILS;
 
+use crate::compatibility::upgrades::PREVIOUS;
 use crate::manual::examples::volume_example;
 
 /// Keeps Podman and the plugin away from the directories of the real machine.
@@ -39,10 +42,14 @@ fn run(machine: &Machine, script: &str) -> String {
 }
 
 fn start_node(sandbox: &Sandbox, machine: &Machine) {
+    start_node_of(sandbox, machine, "quorumfs-node");
+}
+
+fn start_node_of(sandbox: &Sandbox, machine: &Machine, program: &str) {
     machine.start(
         sandbox,
         "node",
-        "env QUORUMFS_NTP=none sh -c 'echo $$ >node.pid; exec quorumfs-node --slot 1 --members 10.99.0.1:3030 --http 10.99.0.1:8081 --data node --insecure-plaintext'",
+        &format!("env QUORUMFS_NTP=none sh -c 'echo $$ >node.pid; exec {program} --slot 1 --members 10.99.0.1:3030 --http 10.99.0.1:8081 --data node --insecure-plaintext'"),
     );
     wait_until("the node creates mount tokens", HANG, || {
         machine
@@ -54,7 +61,11 @@ fn start_node(sandbox: &Sandbox, machine: &Machine) {
 }
 
 fn start_plugin(sandbox: &Sandbox, machine: &Machine) {
-    let command = format!("env {ENVIRONMENT} sh -c 'echo $$ >plugin.pid; exec quorumfs volume-plugin'");
+    start_plugin_of(sandbox, machine, "quorumfs");
+}
+
+fn start_plugin_of(sandbox: &Sandbox, machine: &Machine, program: &str) {
+    let command = format!("env {ENVIRONMENT} sh -c 'echo $$ >plugin.pid; exec {program} volume-plugin'");
     machine.start(sandbox, "plugin", &command);
     wait_until("the plugin lists volumes", HANG, || {
         machine
@@ -249,6 +260,67 @@ fn single_volume_has_one_worker() {
         kill $(cat plugin.pid); flock /run/quorumfs-volumes true; test ! -e /run/docker/plugins/quorumfs.sock",
     );
     run(a, "call Remove asked");
+}
+
+/// Checks that each of two workers excludes the other, and that at most one wins when they start together.
+fn assert_exclusion(a: &Machine, b: &Machine) {
+    run(a, "call Create data");
+    for (holder, other) in [(a, b), (b, a)] {
+        run(holder, "call Mount data one");
+        run(
+            other,
+            "fails 'held by' call Mount data one
+            $({ call Mount data one || true; } | cut -s -d '`' -f 2); call Mount data one",
+        );
+        run(
+            holder,
+            "if echo late >$data/late && sync $data/late; then false; fi
+            fails 'held by' call Mount data two; call Unmount data one",
+        );
+        run(other, "test ! -e $data/late; call Unmount data one");
+        wait_until("the volume is released", HANG, || {
+            (!run(a, "quorumfs token list").contains("for CSI")).then_some(())
+        });
+    }
+    for name in ["first", "second", "third"] {
+        run(a, &format!("call Create {name}"));
+        let start = format!("{CALL}; call Mount {name} one");
+        let have_started = std::thread::scope(|scope| {
+            let starts = [a, b].map(|worker| scope.spawn(|| worker.run(&start).status.success()));
+            starts.map(|start| start.join().expect("the start ends"))
+        });
+        assert_ne!(have_started, [true, true], "{name}");
+    }
+}
+
+#[test]
+fn exclusion_works_with_worker_of_previous_release() {
+    let sandbox = Sandbox::light("volumes-releases");
+    let [a, b] = &start_workers(&sandbox, ["a", "b"]);
+    run(b, "kill -9 $(cat plugin.pid); flock /run/quorumfs-volumes true");
+    start_plugin_of(
+        &sandbox,
+        b,
+        &earlier_binary(PREVIOUS, "quorumfs").display().to_string(),
+    );
+    assert_exclusion(a, b);
+}
+
+#[test]
+fn exclusion_works_with_node_of_previous_release() {
+    let sandbox = Sandbox::light("volumes-old-node");
+    let program = binary("quorumfs");
+    let [a, b] = &machines(&sandbox, program.parent().expect("a directory"), ["a", "b"]);
+    start_node_of(
+        &sandbox,
+        a,
+        &earlier_binary(PREVIOUS, "quorumfs-node").display().to_string(),
+    );
+    for worker in [a, b] {
+        worker.run_checked(ISOLATE);
+        start_plugin(&sandbox, worker);
+    }
+    assert_exclusion(a, b);
 }
 
 #[test]

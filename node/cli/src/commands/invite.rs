@@ -352,6 +352,7 @@ fn mount(node: &Node, name: &str, wanted: &InviteArgs, mut form: Form) -> anyhow
         user: wanted.user.clone(),
         s3: false,
         role: None,
+        hold: None,
     };
     let mut invite = || {
         let short = InvitationRequest {

@@ -173,6 +173,7 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
                 user: user.clone(),
                 s3: s3.is_some(),
                 role: None,
+                hold: None,
             };
             let made = create(node, &wanted)?;
             if json {

@@ -15,7 +15,9 @@ use quorumfs_api::identities::AuthorityView;
 use quorumfs_api::membership::MembershipView;
 use quorumfs_api_client::{Node, decode, encoded, files, tokens, unless};
 use quorumfs_local::output::say_aside;
+use quorumfs_proto::token_role::{TokenRole, VolumePurpose};
 use quorumfs_runtime::mount_string::MountString;
+use quorumfs_runtime::this_machine::host_name;
 use quorumfs_runtime::tls::certificates_in;
 use reqwest::Method;
 
@@ -169,40 +171,29 @@ impl Cluster {
             .collect())
     }
 
-    /// Creates a token that mounts the directory `path`.
-    pub fn create_token(&self, name: &str, path: &str, days: Option<u32>) -> anyhow::Result<NewToken> {
-        let wanted = TokenRequest {
-            name: name.to_string(),
-            scope: Scope::Write,
-            // Without the slashes, the node would remove white space from the ends of the path.
-            directory: (!path.is_empty()).then(|| format!("/{path}/")),
-            days,
-            mount: true,
-            owner: None,
-            user: None,
-            s3: false,
-            role: None,
-        };
-        decode(&tokens::create(&self.node, &wanted)?)
+    pub fn create_token(&self, request: &TokenRequest) -> anyhow::Result<NewToken> {
+        decode(&tokens::create(&self.node, request)?)
     }
 
-    /// Replaces the token `name` for the directory `path`, and passes the new one to `store`.
+    /// Passes the token that was just `created` to `store`, and revokes those that it replaces.
     ///
-    /// The old token is revoked last, because it keeps other machines from deleting the volume.
-    pub fn renew_token(
+    /// They are revoked last, because they keep other machines from deleting the volume.
+    pub fn switch_to(
         &self,
-        name: &str,
-        path: &str,
+        created: &NewToken,
         store: impl FnOnce(&MountString) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let created = self.create_token(name, path, None)?;
-        store(&MountString::decode(&created.token)?).inspect_err(|_| drop(self.revoke(&created.view)))?;
+        let new = &created.view;
+        store(&MountString::decode(&created.token)?).inspect_err(|_| drop(self.revoke(new)))?;
         // A mount that was detached may still be serving a container, or committing its changes.
-        let is_old = |token: &TokenView, is_used: bool| {
-            token.name == name && token.directory == path && token.id != created.view.id && !is_used
-        };
-        if let Err(error) = self.revoke_where(is_old) {
-            say_aside!("the old tokens of /{path} remain until the next renewal: {error:#}");
+        let revoked = self.revoke_where(|token, is_used| {
+            token.role == new.role && token.directory == new.directory && token.id != new.id && !is_used
+        });
+        if let Err(error) = revoked {
+            say_aside!(
+                "the old tokens of /{} remain until the next renewal: {error:#}",
+                new.directory
+            );
         }
         Ok(())
     }
@@ -217,6 +208,30 @@ impl Cluster {
     pub fn revoke(&self, token: &TokenView) -> anyhow::Result<()> {
         let path = format!("/tokens/{}", token.id);
         self.node.delete_unless("no_such_token", &path)
+    }
+}
+
+/// Returns the request for a token that mounts the directory `path`.
+pub fn token_request(role: TokenRole, path: &str) -> TokenRequest {
+    TokenRequest {
+        // Without the slashes, the node would remove white space from the ends of the path.
+        directory: (!path.is_empty()).then(|| format!("/{path}/")),
+        mount: true,
+        ..TokenRequest::in_role(role, Scope::Write)
+    }
+}
+
+/// Returns the role of this machine's tokens for `purpose`.
+pub fn own_role(purpose: VolumePurpose) -> anyhow::Result<TokenRole> {
+    let worker = host_name()?;
+    Ok(TokenRole::Volume { worker, purpose })
+}
+
+/// Returns why a worker has `token`, or `None` if it is not the token of a volume.
+pub fn purpose_of(token: &TokenView) -> Option<&VolumePurpose> {
+    match &token.role {
+        TokenRole::Volume { purpose, .. } => Some(purpose),
+        _ => None,
     }
 }
 

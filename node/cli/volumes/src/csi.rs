@@ -4,7 +4,7 @@
 //! Invariants: every call can be repeated. It runs to its end even if the caller stops waiting, and meanwhile
 //! other calls for that volume fail with ABORTED.
 
-pub mod attachments;
+mod attachments;
 pub mod checks;
 mod controller;
 pub mod drafts;

@@ -12,6 +12,7 @@ mod access;
 mod caller;
 mod catalog;
 mod known;
+mod marks;
 pub mod restarts;
 pub mod single;
 
@@ -31,12 +32,13 @@ use quorumfs_local::output::say_aside;
 use serde_json::{Value, json};
 
 use self::caller::Caller;
-use self::catalog::{Catalog, TokenStatus, static_suffix};
+use self::catalog::{Catalog, TokenStatus, is_of_pod};
 use self::known::{KnownVolumes, Names};
 use self::restarts::DEFERRED;
 use super::cluster::QUORUM_TIMEOUT;
 use super::contact::Contact;
 use super::csi::drafts::Drafts;
+use super::holding::holds;
 use super::host::{Host, Unmount, durable_location};
 use super::request::{Access, Request, VolumeName};
 
@@ -188,11 +190,11 @@ impl Plugin {
                     // This commits the queue. Without users, the mount is tidied up afterwards.
                     self.host
                         .acquire(&name, None, || self.host.mount(&name, "defaults"))?;
-                } else if volume.own_token_name()? != token.name {
+                } else if !holds(token, volume.holding().id) {
                     // A restore revives the token that the deleted directory had.
                     if !is_used
-                        && !token.name.ends_with(&static_suffix(&token.directory))
-                        && volume.marked()? == Some(Access::Single)
+                        && !is_of_pod(token, &token.directory)
+                        && volume.marks().read()? == Some(Access::Single)
                     {
                         catalog.cluster.revoke(token)?;
                     }

@@ -1,9 +1,9 @@
 //! The volume plugin: provides volumes to Docker and Podman (`docker`), and to Kubernetes and Nomad (`csi`),
 //! each on a Unix socket.
 //!
-//! Both front ends share a core. The cluster knows which volumes exist (`cluster`), and the kernel and the
-//! state directory know which are mounted here (`host`). This process serves no file, so it may be killed at
-//! any moment.
+//! Both front ends share a core. The cluster knows which volumes exist (`cluster`), and decides which worker
+//! holds one (`holding`). The kernel and the state directory know which are mounted here (`host`). This
+//! process serves no file, so it may be killed at any moment.
 //!
 //! This crate knows neither the commands nor their arguments.
 
@@ -18,7 +18,9 @@ mod cluster;
 mod contact;
 mod csi;
 mod docker;
+mod holding;
 mod host;
+mod previous_release;
 mod probes;
 mod request;
 mod turns;

@@ -13,6 +13,7 @@ use quorumfs_metadata::machines::CredentialId;
 use quorumfs_metadata::{Credential, LogBody, MountToken, Token, TokenId};
 use quorumfs_proto::layout::Slot;
 use quorumfs_proto::scope::Owner;
+use quorumfs_proto::token_role::Hold;
 use quorumfs_proto::{FsError, Machine, Name, Refusal, SessionId, Sha256};
 use quorumfs_wire::AdminReply;
 use serde::{Deserialize, Serialize};
@@ -120,7 +121,7 @@ pub enum AdminRequest {
     /// replaces those that `previous_release.rs` translates.
     Commit(LogBody),
     /// Creates an API token, or a mount token whose directory the leader resolves.
-    CreateCredential(TokenId, Box<Credential>),
+    CreateCredential(TokenId, Box<Credential>, Option<Hold>),
 }
 
 impl AdminRequest {

@@ -11,6 +11,7 @@ use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_node_shared::node::Node;
 use quorumfs_node_shared::people::rules::not_given;
 use quorumfs_proto::FsError;
+use quorumfs_proto::token_role::Hold;
 
 use super::leader::{call_leader, confirmed_view};
 use super::{parts, previous_release};
@@ -24,14 +25,26 @@ const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Stores `credential`, and waits a while until this node accepts it. Returns false for a mount token that is
 /// not ready by then. The leader fills in the root of a mount token.
 pub(super) async fn store(node: &Node, id: TokenId, credential: &Credential) -> Result<bool, ApiError> {
+    store_if(node, id, credential, None).await
+}
+
+/// Like [`store`], on the condition `hold`.
+pub(super) async fn store_if(
+    node: &Node,
+    id: TokenId,
+    credential: &Credential,
+    hold: Option<Hold>,
+) -> Result<bool, ApiError> {
     let parts = parts(node)?;
     let context = &parts.context;
     // A node that lags must not take the old way after the upgrade.
     let has_record = context.feature_level() >= level::CREDENTIALS
         || confirmed_view(parts).await?.feature_level() >= level::CREDENTIALS;
     let verdict = if has_record {
-        let request = AdminRequest::CreateCredential(id, Box::new(credential.clone()));
+        let request = AdminRequest::CreateCredential(id, Box::new(credential.clone()), hold);
         call_leader(node, request).await?.map(drop)
+    } else if hold.is_some() {
+        return Err(ErrorCode::NotSupported.because("`hold` works once all nodes are upgraded"));
     } else {
         previous_release::create_credential(node, id, credential).await?
     };
@@ -56,6 +69,9 @@ fn explained(error: FsError, credential: &Credential) -> ApiError {
         FsError::NoSpace => ErrorCode::TooManyTokens
             .because("the cluster has the maximum number of tokens")
             .hint("revoke one first"),
+        FsError::WouldBlock => ErrorCode::HoldRefused
+            .because("another worker holds the volume, or this one no longer does")
+            .hint("`quorumfs token list` shows the tokens of volumes"),
         other if credential.user.is_some() => not_given(other),
         other => other.into(),
     }

@@ -134,7 +134,7 @@ async fn unused_scopes(State(node): State<Arc<Node>>) -> Result<Json<Vec<String>
     responses(
         (status = 201, description = "The token was created for the whole cluster", body = NewToken),
         (status = 404, description = "The user, or the directory of a mount token, does not exist"),
-        (status = 409, description = "There are too many tokens, the path is not a directory, or some nodes run an older release"),
+        (status = 409, description = "There are too many tokens, the path is not a directory, the condition `hold` is not met, or some nodes run an older release"),
         errors::NoLeader,
     )
 )]
@@ -225,7 +225,7 @@ pub(super) async fn create_token(
             created.warning = alias_advice(&people, name);
         }
     }
-    created.view.ready = token_store::store(node, id, &credential).await?;
+    created.view.ready = token_store::store_if(node, id, &credential, request.hold).await?;
     if request.mount {
         created.token = mount_string(parts, created.token);
         created.warning = mount_warnings(node, parts, id, credential.scope).await;
@@ -339,6 +339,10 @@ fn requested(request: &TokenRequest, secret: Sha256) -> Result<Credential, ApiEr
 }
 
 fn requested_role(request: &TokenRequest) -> Result<TokenRole, ApiError> {
+    if request.hold.is_some() && request.role.as_ref().and_then(TokenRole::held_volume).is_none() {
+        return Err(ErrorCode::InvalidParameter
+            .because("`hold` needs the role of a volume, with the purpose `attachment`"));
+    }
     // Programs of 0.6.0 state the role only in the name.
     let Some(role) = &request.role else {
         return Ok(TokenRole::of_name(&request.name));

@@ -186,8 +186,9 @@ impl RowWriter {
             LogBody::CreateCredential {
                 id,
                 credential,
+                hold,
                 cluster_key,
-            } => self.create_credential(*id, credential, *cluster_key)?,
+            } => self.create_credential(*id, credential, *hold, *cluster_key)?,
             LogBody::SetToken { id, token } => self.set_token(*id, token.as_ref())?,
             LogBody::SetLimitedToken { id, token } => self.set_limited_token(*id, token)?,
             LogBody::SetLink { issuer, id, link } => self.set_link((*issuer, *id), link.as_ref())?,

@@ -65,6 +65,7 @@ fn creation(id: TokenId, credential: &Credential) -> LogBody {
     LogBody::CreateCredential {
         id,
         credential: Box::new(credential.clone()),
+        hold: None,
         cluster_key: CLUSTER_KEY,
     }
 }

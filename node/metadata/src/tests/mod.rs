@@ -16,6 +16,7 @@ mod fences;
 mod freeing;
 mod full_disk;
 mod history;
+mod holds;
 mod key_listing;
 mod levels;
 mod listing;

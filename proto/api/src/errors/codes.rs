@@ -58,6 +58,7 @@ error_codes! {
     Exists "exists" CONFLICT,
     FileInUse "file_in_use" CONFLICT,
     HasTokens "has_tokens" CONFLICT,
+    HoldRefused "hold_refused" CONFLICT,
     IdInUse "id_in_use" CONFLICT,
     IdempotencyKey "idempotency_key" BAD_REQUEST,
     IdempotencyKeyReused "idempotency_key_reused" UNPROCESSABLE_ENTITY,

@@ -15,7 +15,7 @@ use quorumfs_csi::*;
 use quorumfs_runtime::this_machine::host_name;
 use tonic::Status;
 
-use super::attachments::{Attachment, token_name, token_suffix};
+use super::attachments::attach_alone;
 use super::checks::{
     Access, Capacity, Parameters, RESERVED_PREFIX, own_parameters, required, signed, take, volume_id,
 };
@@ -25,6 +25,8 @@ use super::store::{self, Description};
 use super::topology;
 use crate::cluster::{Cluster, QUORUM_TIMEOUT, SESSION_TIMEOUT, retry};
 use crate::contact::Contact;
+use crate::holding::{Holding, holds};
+use crate::previous_release::Record;
 use crate::request::VolumeName;
 use crate::turns::Turns;
 
@@ -140,7 +142,6 @@ impl Controller {
         let cluster = self.cluster()?;
         let id = VolumeId::Dynamic(handle.clone());
         let exists = store::exists(&cluster, VOLUMES, &handle)?;
-        let suffix = token_suffix(&id);
         let directory = id.directory();
         retry(SESSION_TIMEOUT, || {
             for (token, is_used) in cluster.tokens()? {
@@ -148,7 +149,7 @@ impl Controller {
                 let is_inside =
                     !token.missing && std::path::Path::new(&token.directory).starts_with(&directory);
                 ensure!(
-                    !(exists && is_used && (is_inside || token.name.ends_with(&suffix))),
+                    !(exists && is_used && (is_inside || holds(&token, &id))),
                     Status::failed_precondition(format!(
                         "the volume {id} is in use with the token {:?}",
                         token.name
@@ -157,7 +158,7 @@ impl Controller {
             }
             Ok(())
         })?;
-        Attachment::of(&cluster, &id).detach(None)?;
+        Record::of(Holding::of(&cluster, &id)).detach(None)?;
         if exists {
             cluster.remove_tree(&format!("{VOLUMES}/{}", handle.name))?;
         }
@@ -224,24 +225,12 @@ impl Controller {
         let cluster = self.cluster()?;
         store::require(&cluster, &id)?;
         require_worker(&cluster, worker)?;
+        let holding = Holding::of(&cluster, &id);
         if access.is_single_node() {
-            // A worker that was attached in a shared mode has no record.
-            let own = token_name(&id, worker);
-            let suffix = token_suffix(&id);
-            let mut tokens = cluster.tokens()?.into_iter();
-            if let Some((token, _)) =
-                tokens.find(|(token, is_used)| *is_used && token.name != own && token.name.ends_with(&suffix))
-            {
-                bail!(Status::failed_precondition(format!(
-                    "the volume {id} is in use with the token {:?}",
-                    token.name
-                )));
-            }
-        }
-        // In this mode, the record names the writer, and the other workers read.
-        if access.mode != Mode::MultiNodeSingleWriter {
-            let drafts = access.is_single_node().then_some(&*self.drafts);
-            Attachment::of(&cluster, &id).attach(worker, drafts)?;
+            attach_alone(holding, worker, &self.drafts)?;
+        } else if access.mode != Mode::MultiNodeSingleWriter {
+            // In that mode, the record names the writer, and the other workers read.
+            Record::of(holding).admit(worker)?;
         }
         Ok(Empty {})
     }
@@ -252,7 +241,7 @@ impl Controller {
             let _turn = take(&turn)?;
             let cluster = self.cluster()?;
             let worker = Some(request.node_id.as_str()).filter(|worker| !worker.is_empty());
-            Attachment::of(&cluster, &id).detach(worker)?;
+            Record::of(Holding::of(&cluster, &id)).detach(worker)?;
         }
         Ok(Empty {})
     }

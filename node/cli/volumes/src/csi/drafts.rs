@@ -15,20 +15,21 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use quorumfs_api::machines::VOLUME_TOKEN;
+use quorumfs_api::access::TokenRequest;
 use quorumfs_api::snapshots::{NewSnapshot, RestoreRequest, Restored};
 use quorumfs_api_client::files::{VOLUME_DRAFTS as DRAFTS, exclusion_of};
 use quorumfs_api_client::{decode, encoded};
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::say_aside;
 use quorumfs_local::temporary_mount::{self, TemporaryMount};
+use quorumfs_proto::token_role::{TokenRole, VolumePurpose};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use tonic::Status;
 
 use super::checks::Parameters;
 use super::ids::{FILES, TOP, digest};
 use super::store::{exclude_attachments, names_in};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, token_request};
 use crate::contact::Contact;
 
 const SNAPSHOT_PREFIX: &str = "csi-clone-";
@@ -123,12 +124,12 @@ impl Drafts {
         cluster.remove_tree(&format!("{DRAFTS}/{name}"))
     }
 
-    fn token_name(&self, draft: &str) -> String {
-        format!(
-            "{VOLUME_TOKEN}{} for a draft {}",
-            self.host_name,
-            &digest(draft)[..8]
-        )
+    fn token_role(&self, draft: &str) -> TokenRole {
+        let digest = digest(draft)[..8].to_string();
+        TokenRole::Volume {
+            worker: self.host_name.clone(),
+            purpose: VolumePurpose::Draft { digest },
+        }
     }
 
     fn end_mount(&self, cluster: &Cluster, draft: &str) -> anyhow::Result<()> {
@@ -137,7 +138,7 @@ impl Drafts {
             temporary_mount::clean_up(&directory)?;
             fs::remove_dir(&directory).or_cannot("remove", &directory)?;
         }
-        cluster.revoke_where(|token, _| token.name == self.token_name(draft))
+        cluster.revoke_where(|token, _| token.role == self.token_role(draft))
     }
 }
 
@@ -166,9 +167,12 @@ impl Draft<'_> {
     /// The HTTP API cannot set a mode, so this mounts the cluster for a moment.
     pub fn set_permissions_at(&self, volume: &str, files: Option<Parameters>) -> anyhow::Result<()> {
         let directory = self.drafts.mounts.join(&self.name);
-        let name = self.drafts.token_name(&self.name);
+        let request = TokenRequest {
+            days: Some(1),
+            ..token_request(self.drafts.token_role(&self.name), "")
+        };
         fs::create_dir_all(&directory).or_cannot("create", &directory)?;
-        let token = self.cluster.create_token(&name, "", Some(1))?;
+        let token = self.cluster.create_token(&request)?;
         let mount = TemporaryMount::new(&directory, &token.token, "dirsync")?;
         let set = |path: &str, mode: u32, uid: u32, gid: u32| {
             // Any client that may write to the root could put a symbolic link into this path.

@@ -28,14 +28,16 @@ use quorumfs_local::output::say_aside;
 use quorumfs_runtime::mount_table::Mount;
 use tonic::Status;
 
-use super::attachments::{Attachment, token_name};
+use super::attachments::new_token;
 use super::checks::{Access, required, signed, take, volume_id};
 use super::drafts::Drafts;
 use super::ids::VolumeId;
 use super::store;
 use crate::cluster::QUORUM_TIMEOUT;
 use crate::contact::Contact;
+use crate::holding::Holding;
 use crate::host::{Host, Unmount, mounted_on};
+use crate::previous_release::Record;
 use crate::probes::Condition;
 
 /// The prefixes of the two kinds of paths in a volume's list of users. A target is listed once it is
@@ -82,7 +84,7 @@ impl Worker {
                 QUORUM_TIMEOUT
             };
             let cluster = self.contact.connect(timeout)?;
-            let token = token_name(id, &self.name);
+            let holding = Holding::of(&cluster, id);
             store::require(&cluster, id)?;
             let mut kept = None;
             // A new token could not commit a saved queue.
@@ -95,14 +97,16 @@ impl Worker {
             } else {
                 ensure!(!is_repeated, refusal(id));
                 let top = store::token_directory(&cluster, id)?;
-                cluster.renew_token(&token, &top, |string| self.host.store(&key, string))?;
+                let created = new_token(holding, &self.name, &top, access)?;
+                cluster.switch_to(&created, |string| self.host.store(&key, string))?;
                 top
             };
             if access.is_single_node()
-                && let Err(error) = Attachment::of(&cluster, id).require(&self.name)
+                && let Err(error) = Record::of(holding).require(&self.name)
             {
-                // No mount gets the token, so it does no harm if this fails.
-                let _ = cluster.revoke_where(|other, is_used| other.name == token && !is_used);
+                // No mount gets the token. If this fails, the next call or a detach revokes it.
+                let own = holding.role(&self.name);
+                let _ = cluster.revoke_where(|token, is_used| token.role == own && !is_used);
                 return self.host.forget_mount_string(&key).and(Err(error));
             }
             let directory = PathBuf::from(id.directory());
@@ -178,7 +182,7 @@ impl Worker {
         if access.mode == Mode::MultiNodeSingleWriter && !is_read_only && !is_repeated {
             let cluster = self.contact.connect(QUORUM_TIMEOUT)?;
             store::require(&cluster, &id)?;
-            Attachment::of(&cluster, &id).attach(&self.name, Some(&self.drafts))?;
+            Record::of(Holding::of(&cluster, &id)).write(&self.name, &self.drafts)?;
         }
         let source = self.acquire(&id, &request.staging_target_path, &access, is_repeated)?;
         let user = format!("{PUBLISHED}{}", target.display());

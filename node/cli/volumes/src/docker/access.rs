@@ -1,17 +1,12 @@
-//! Records whether a volume is single or shared, and decides that for one without a mark.
+//! Decides whether a volume is single or shared, and changes that.
 //!
-//! An empty directory marks a volume's inode, and outlasts a rename. A single volume also has one for its
-//! name, which outlasts a restore. Each mount repairs the other. A shared volume has none, because the next
-//! directory with its name may be a database.
+//! The marks decide. A volume without one, such as a directory that somebody has made, is shared if several
+//! workers already use it, and otherwise single.
 //!
-//! Invariants: a single mark overrides a shared one, as it does for the workers of 0.5.0, which know only the
-//! former. A decision only adds marks, and ends no mount.
+//! Invariant: a decision only adds marks, and ends no mount.
 
 use anyhow::{bail, ensure};
-use itertools::Itertools as _;
 use quorumfs_api::access::TokenView;
-use quorumfs_api::machines::named_after;
-use quorumfs_api_client::files::ATTACHMENTS;
 use quorumfs_api_client::unless;
 use quorumfs_runtime::this_machine::host_name;
 
@@ -19,93 +14,79 @@ use super::single::{MOVED, NO_SPACE, Volume};
 use crate::csi::drafts::Drafts;
 use crate::request::Access;
 
+/// The workers that have created or mounted a volume.
+enum Users {
+    Nobody,
+    /// One worker, which has this token.
+    One(Box<TokenView>),
+    Several,
+}
+
+impl Users {
+    /// Returns the access that an unmarked volume with these users gets.
+    fn access(&self) -> Access {
+        match self {
+            Users::Nobody | Users::One(_) => Access::Single,
+            Users::Several => Access::Shared,
+        }
+    }
+}
+
 impl Volume<'_> {
-    pub fn inode_mark(&self, access: Access) -> String {
-        format!("{ATTACHMENTS}/.{access}-{}", self.id.key())
-    }
-
-    /// Returns the marks of `access`, if the directory is or will be at `path`.
-    fn marks(&self, path: &str, access: Access) -> Vec<String> {
-        let (parent, name) = path.rsplit_once('/').unwrap_or_default();
-        let mut marks = vec![self.inode_mark(access)];
-        marks.extend((access == Access::Single).then(|| format!("{parent}/.single/{name}")));
-        marks
-    }
-
-    pub fn marked(&self) -> anyhow::Result<Option<Access>> {
-        for access in [Access::Single, Access::Shared] {
-            for mark in self.marks(&self.path, access) {
-                if self.cluster.exists(&mark)? {
-                    return Ok(Some(access));
-                }
-            }
-        }
-        Ok(None)
-    }
-
-    /// Adds the marks that are missing.
-    pub fn mark(&self, path: &str, access: Access) -> anyhow::Result<()> {
-        for mark in self.marks(path, access) {
-            if !self.cluster.exists(&mark)? {
-                self.cluster.make_directories(&mark)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Adds the marks of `access`, and removes the others.
-    pub fn replace_marks(&self, path: &str, access: Access) -> anyhow::Result<()> {
-        self.mark(path, access)?;
-        let other = match access {
-            Access::Single => Access::Shared,
-            Access::Shared => Access::Single,
+    fn users(&self) -> anyhow::Result<Users> {
+        let all = self.cluster.tokens()?.into_iter().map(|(token, _)| token);
+        let mut tokens = all.filter(|token| self.is_shared_token(token));
+        let Some(first) = tokens.next() else {
+            return Ok(Users::Nobody);
         };
-        let marks = self.marks(path, other);
-        marks.iter().try_for_each(|mark| self.cluster.remove_tree(mark))
-    }
-
-    /// Returns a token of each worker that has created or mounted the volume.
-    fn users(&self) -> anyhow::Result<Vec<TokenView>> {
-        let tokens = self.cluster.tokens()?.into_iter().map(|(token, _)| token);
-        let tokens = tokens.filter(|token| self.is_shared_token(token));
-        Ok(tokens.unique_by(|token| token.name.clone()).collect())
+        if tokens.any(|token| token.machine() != first.machine()) {
+            return Ok(Users::Several);
+        }
+        Ok(Users::One(Box::new(first)))
     }
 
     /// Returns the access that the volume has, or would get from [`Volume::decide`].
     pub fn access(&self) -> anyhow::Result<Access> {
-        match self.marked()? {
+        match self.marks().read()? {
             Some(access) => Ok(access),
-            None => Ok(access_for(&self.users()?)),
+            None => Ok(self.users()?.access()),
         }
     }
 
     /// Returns the access, and marks the volume if there is space. The caller has the volume's turn.
-    ///
-    /// The only user of an unmarked volume may have a mount, so it becomes the holder. No other worker can
-    /// decide for it: a plugin of 0.5.0 would then end that mount.
     pub fn decide(&self, drafts: &Drafts) -> anyhow::Result<Access> {
-        if let Some(access) = self.marked()? {
-            return unless(NO_SPACE, self.mark(&self.path, access)).map(|_| access);
+        let marks = self.marks();
+        if let Some(access) = marks.read()? {
+            unless(NO_SPACE, marks.add(access))?;
+            return Ok(access);
         }
         let users = self.users()?;
-        if let [user] = &users[..] {
-            if named_after(&user.name) != host_name()? {
-                let refusal = self.refusal(user);
-                bail!("{refusal}. If that worker runs no container with the volume, upgrade it");
-            } else if !self.is_held_here()? {
-                self.take(drafts)?;
-            }
+        if let Users::One(user) = &users {
+            self.make_holder(user, drafts)?;
         }
-        unless(NO_SPACE, self.mark(&self.path, access_for(&users)))?;
+        unless(NO_SPACE, marks.add(users.access()))?;
         // Another worker may have decided meanwhile.
-        Ok(self.marked()?.unwrap_or(access_for(&users)))
+        Ok(marks.read()?.unwrap_or(users.access()))
+    }
+
+    /// Makes the only `user` of an unmarked volume its holder, because it may have a mount. No other worker may
+    /// do that for it, because the hold would then seem to be left over.
+    fn make_holder(&self, user: &TokenView, drafts: &Drafts) -> anyhow::Result<()> {
+        if user.machine() != host_name()? {
+            let refusal = self.refusal(user);
+            bail!("{refusal}. If that worker runs no container with the volume, restart its plugin");
+        }
+        if !self.is_held_here()? {
+            self.take(drafts)?;
+        }
+        Ok(())
     }
 
     /// Fails if the volume has become single. A shared mount calls this once it has its token, and
     /// [`Volume::change`] lists the tokens after marking, so one of the two notices the other.
     pub fn require_not_single(&self) -> anyhow::Result<()> {
         ensure!(
-            self.marked()? != Some(Access::Single),
+            self.marks().read()? != Some(Access::Single),
             "{MOVED}, since a moment ago; start again"
         );
         Ok(())
@@ -114,26 +95,17 @@ impl Volume<'_> {
     /// Changes the access. The holder, if any, keeps its mount.
     pub fn change(&self, access: Access) -> anyhow::Result<()> {
         if access == Access::Shared {
-            return self.replace_marks(&self.path, access);
+            return self.marks().replace(access);
         }
-        let holder = self.holder()?;
-        let is_other = |worker: &str| holder.as_deref() != Some(worker);
-        for (token, is_used) in self.cluster.tokens()? {
-            let worker = named_after(&token.name);
-            if is_used && self.is_shared_token(&token) && is_other(worker) {
-                bail!("the volume is in use on {worker}; stop its containers there first");
-            }
+        let holder = self.holding().holder()?;
+        if let Some(token) = self.shared_mount_except(holder.as_deref())? {
+            bail!(
+                "the volume is in use on {}; stop its containers there first",
+                token.machine()
+            );
         }
-        self.replace_marks(&self.path, access)?;
+        self.marks().replace(access)?;
         // A worker that is cut off may still have a mount.
-        self.end_shared_mounts(is_other)
-    }
-}
-
-fn access_for(users: &[TokenView]) -> Access {
-    if users.len() > 1 {
-        Access::Shared
-    } else {
-        Access::Single
+        self.end_shared_mounts(|worker| holder.as_deref() != Some(worker))
     }
 }

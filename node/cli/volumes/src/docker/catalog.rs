@@ -9,24 +9,23 @@ use std::path::Path;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use quorumfs_api::access::TokenView;
 use quorumfs_api::files::FileEntry;
-use quorumfs_api::machines::{VOLUME_TOKEN, named_after};
 use quorumfs_api_client::{encoded, files, unless};
 use quorumfs_local::output::operands;
+use quorumfs_proto::token_role::VolumePurpose;
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::this_machine::host_name;
 use serde_json::{Value, json};
 
 use super::known::Names;
+use super::marks::Marks;
 use super::single::Volume;
-use crate::cluster::{Cluster, SESSION_TIMEOUT, retry};
-use crate::csi::attachments::token_suffix;
+use crate::cluster::{Cluster, SESSION_TIMEOUT, own_role, purpose_of, retry, token_request};
 use crate::csi::checks::Parameters;
 use crate::csi::drafts::Drafts;
 use crate::csi::ids::{TOP, VolumeId};
+use crate::holding::holds;
 use crate::request::{Access, Settings, VolumeName};
 
-/// Ends the name of a token that only keeps other machines from deleting a volume.
-const INTEREST: &str = " for later use";
 const DEFAULT_MODE: u32 = 0o755;
 
 pub struct Catalog {
@@ -81,15 +80,15 @@ impl Catalog {
     pub fn status(&self, name: &VolumeName) -> anyhow::Result<Value> {
         let path = self.path(name);
         let volume = self.volume(name)?;
-        if let Some(access) = volume.marked()? {
+        if let Some(access) = volume.marks().read()? {
             // The volume may have been renamed. Its next mount repeats this after a failure.
-            let _ = volume.mark(&path, access);
+            let _ = volume.marks().add(access);
         }
         let limits = self.cluster.limits(&path)?.unwrap_or_default();
         let entry = self.entry(&path)?;
         Ok(json!({
             "access": volume.access()?.to_string(),
-            "holder": volume.holder()?,
+            "holder": volume.holding().holder()?,
             "size": limits.bytes,
             "inodes": limits.inodes,
             "uid": entry.uid,
@@ -135,7 +134,7 @@ impl Catalog {
             );
         }
         // A second user would make an unmarked volume shared.
-        self.protect(name, volume.marked()?.is_some())
+        self.protect(name, volume.marks().read()?.is_some())
     }
 
     /// Prepares the directory under a name that no volume can have, and then moves it to `path`.
@@ -160,8 +159,12 @@ impl Catalog {
                 self.cluster.set_limits(&draft, limits)?;
             }
             self.cluster.close(TOP, true)?;
-            Volume::at(&self.cluster, &draft)?
-                .replace_marks(path, settings.access.unwrap_or(Access::Single))?;
+            let volume = Volume::at(&self.cluster, &draft)?;
+            Marks {
+                path,
+                ..volume.marks()
+            }
+            .replace(settings.access.unwrap_or(Access::Single))?;
             self.cluster.rename(&draft, path)
         };
         // If the removal fails too, only an empty, hidden directory remains.
@@ -174,20 +177,25 @@ impl Catalog {
         name: &VolumeName,
         store: impl FnOnce(&MountString) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
+        let request = token_request(own_role(VolumePurpose::Shared)?, &self.path(name));
         self.cluster
-            .renew_token(&own_token_name()?, &self.path(name), store)
+            .switch_to(&self.cluster.create_token(&request)?, store)
     }
 
     /// Keeps other machines from deleting a volume. With `may_delete`, this one may do so as its last user.
     pub fn protect(&self, name: &VolumeName, may_delete: bool) -> anyhow::Result<()> {
         let path = self.path(name);
-        let own_name = own_token_name()?;
-        let wanted = format!("{own_name}{}", if may_delete { "" } else { INTEREST });
-        let suffices = |token: &TokenView| {
-            token.directory == path && !token.missing && [&own_name, &wanted].contains(&&token.name)
+        let shared = own_role(VolumePurpose::Shared)?;
+        let wanted = if may_delete {
+            shared.clone()
+        } else {
+            own_role(VolumePurpose::LaterUse)?
         };
-        if !self.cluster.tokens()?.iter().any(|(token, _)| suffices(token)) {
-            self.cluster.create_token(&wanted, &path, None)?;
+        let is_protected = self.cluster.tokens()?.iter().any(|(token, _)| {
+            token.directory == path && !token.missing && [&shared, &wanted].contains(&&token.role)
+        });
+        if !is_protected {
+            self.cluster.create_token(&token_request(wanted, &path))?;
         }
         Ok(())
     }
@@ -199,20 +207,20 @@ impl Catalog {
     /// other machines.
     pub fn remove(&self, name: &VolumeName) -> anyhow::Result<()> {
         let path = self.path(name);
-        let own_name = own_token_name()?;
+        let shared = own_role(VolumePurpose::Shared)?;
+        let later_use = own_role(VolumePurpose::LaterUse)?;
         let volume = self.exists(name)?.then(|| self.volume(name)).transpose()?;
         volume.iter().try_for_each(Volume::release)?;
         let (exists, tokens) = retry(SESSION_TIMEOUT, || {
             // This comes first, because it commits a rename that a mount has deferred.
             let exists = self.exists(name)?;
             let mut tokens = self.cluster.tokens()?;
-            let of_pods = static_suffix(&path);
             tokens.retain(|(token, _)| {
-                Path::new(&token.directory).starts_with(&path) || token.name.ends_with(&of_pods)
+                Path::new(&token.directory).starts_with(&path) || is_of_pod(token, &path)
             });
             for (token, is_used) in tokens.iter().filter(|(token, _)| !token.missing) {
                 ensure!(
-                    token.name.starts_with(VOLUME_TOKEN),
+                    token.role.is_volume(),
                     "the mount token {:?} gives access to the volume {name}; run `quorumfs token revoke {}` first",
                     token.name,
                     token.id
@@ -220,13 +228,13 @@ impl Catalog {
                 ensure!(
                     !is_used,
                     "the volume {name} is in use on {}; stop its containers there first",
-                    named_after(&token.name)
+                    token.machine()
                 );
             }
             Ok((exists, tokens))
         })?;
         let tokens = tokens.into_iter().map(|(token, _)| token);
-        let tokens = Vec::from_iter(tokens.filter(|token| token.name.starts_with(VOLUME_TOKEN)));
+        let tokens: Vec<_> = tokens.filter(|token| token.role.is_volume()).collect();
         let revoke = |tokens: &[TokenView]| tokens.iter().try_for_each(|token| self.cluster.revoke(token));
         if !exists {
             // Another machine may have just created the volume, and the tokens would then be its own.
@@ -238,31 +246,33 @@ impl Catalog {
         }
         let (own, others): (Vec<TokenView>, Vec<TokenView>) = tokens
             .into_iter()
-            .partition(|token| token.name.trim_end_matches(INTEREST) == own_name);
+            .partition(|token| token.role == shared || token.role == later_use);
         let others = Vec::from_iter(others.iter().filter(|token| !token.missing));
         if let Some(other) = others.first() {
             // Some machine must remain that may delete the files.
-            let is_last_user = own.iter().any(|token| token.name == own_name)
-                && others.iter().all(|token| token.name.ends_with(INTEREST));
+            let is_last_user = own.iter().any(|token| token.role == shared)
+                && others
+                    .iter()
+                    .all(|token| purpose_of(token) == Some(&VolumePurpose::LaterUse));
             ensure!(
                 !is_last_user,
                 "the files of the volume {name} are kept for {}; remove it there and then here again, or run `quorumfs rm -r {}`",
-                named_after(&other.name),
+                other.machine(),
                 self.operand(name)
             );
             revoke(&own)?;
             bail!(
                 "this machine has given up the volume {name}, but its files are kept for {}; remove it there too, or run `quorumfs rm -r {}`",
-                named_after(&other.name),
+                other.machine(),
                 self.operand(name)
             );
         }
         if !own
             .iter()
-            .any(|token| !token.missing && token.directory == path && token.name == own_name)
+            .any(|token| !token.missing && token.directory == path && token.role == shared)
         {
             revoke(&Vec::from_iter(
-                own.into_iter().filter(|token| token.name != own_name),
+                own.into_iter().filter(|token| token.role != shared),
             ))?;
             bail!(
                 "this machine has no token for the volume {name} that permits deleting it, so its files are kept; to delete them, run `quorumfs rm -r {}`",
@@ -277,16 +287,19 @@ impl Catalog {
 
     /// Returns the name of the volume to which this machine's `token` may be the key.
     pub fn own_volume(&self, token: &TokenView) -> Option<VolumeName> {
-        let purpose = token.name.strip_prefix(&own_token_name().ok()?)?;
-        self.volume_of(token)
-            .filter(|_| purpose.starts_with(" for ") && purpose != INTEREST)
+        let is_key = !matches!(
+            purpose_of(token)?,
+            VolumePurpose::Shared | VolumePurpose::LaterUse
+        );
+        let is_own = token.machine() == host_name().ok()?;
+        self.volume_of(token).filter(|_| is_key && is_own)
     }
 
     /// Returns the volumes that this machine has created or mounted.
     pub fn used_here(&self) -> anyhow::Result<Names> {
-        let own_name = own_token_name()?;
+        let shared = own_role(VolumePurpose::Shared)?;
         let tokens = self.cluster.tokens()?;
-        let own = tokens.iter().filter(|(token, _)| token.name == own_name);
+        let own = tokens.iter().filter(|(token, _)| token.role == shared);
         Ok(own.filter_map(|(token, _)| self.volume_of(token)).collect())
     }
 
@@ -311,15 +324,11 @@ impl Catalog {
     }
 }
 
-/// Ends the name of the token of a pod that has the directory `path` as a static volume.
-pub fn static_suffix(path: &str) -> String {
-    token_suffix(&VolumeId::Static(path.into()))
+/// Whether a pod has the directory `path` as a static volume with `token`.
+pub fn is_of_pod(token: &TokenView, path: &str) -> bool {
+    holds(token, &VolumeId::Static(path.into()))
 }
 
 fn agrees<T: PartialEq>(wanted: Option<T>, present: Option<T>) -> bool {
     wanted.is_none() || wanted == present
-}
-
-fn own_token_name() -> anyhow::Result<String> {
-    Ok(format!("{VOLUME_TOKEN}{}", host_name()?))
 }

@@ -1,23 +1,24 @@
-//! Gives a single volume to one worker at a time, with the tokens, the record and the fence of CSI.
+//! Gives a single volume of Docker or Podman to the worker that starts a container, until that one releases it.
 //!
-//! Invariant: a worker creates its token first, and mounts only if no other worker then has one. Revoking the
-//! holder's token thus frees the volume, and a start needs no space. The record picks one of two workers that
-//! start together, and keeps out those of 0.5.0. Without a token, it protects nothing.
+//! Invariant: a worker mounts only as the holder, and only if no other worker has the volume mounted from when
+//! it was shared. Revoking the holder's token frees the volume, and a start needs no space.
 
 use anyhow::{Context as _, anyhow, ensure};
 use quorumfs_api::access::TokenView;
-use quorumfs_api::machines::{VOLUME_TOKEN, named_after};
 use quorumfs_api_client::unless;
 use quorumfs_local::output::option;
+use quorumfs_proto::token_role::{Hold, VolumePurpose};
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::this_machine::host_name;
 
+use super::marks::Marks;
 use crate::DEFAULT_DIRECTORY;
-use crate::cluster::{Cluster, SESSION_TIMEOUT, retry};
-use crate::csi::attachments::{Attachment, token_name, token_suffix};
+use crate::cluster::{Cluster, purpose_of, token_request};
 use crate::csi::drafts::Drafts;
 use crate::csi::ids::{Handle, VolumeId};
 use crate::csi::store::inode_of;
+use crate::holding::{Answer, Holding};
+use crate::previous_release::Record;
 use crate::request::Access;
 
 /// Begins the error of a start that the plugin must not repeat.
@@ -28,8 +29,8 @@ pub const NO_SPACE: &str = "no_space";
 /// A directory as a volume of Docker and Podman.
 pub struct Volume<'a> {
     pub(super) cluster: &'a Cluster,
-    pub(super) path: String,
-    pub(super) id: VolumeId,
+    path: String,
+    id: VolumeId,
 }
 
 impl<'a> Volume<'a> {
@@ -44,40 +45,45 @@ impl<'a> Volume<'a> {
         })
     }
 
-    fn attachment(&self) -> Attachment<'_> {
-        Attachment::of(self.cluster, &self.id)
+    pub fn holding(&self) -> Holding<'_> {
+        Holding::of(self.cluster, &self.id)
     }
 
-    /// Returns the worker in the record.
-    pub fn holder(&self) -> anyhow::Result<Option<String>> {
-        self.attachment().holder()
+    fn record(&self) -> Record<'_> {
+        Record::of(self.holding())
     }
 
-    pub fn own_token_name(&self) -> anyhow::Result<String> {
-        Ok(token_name(&self.id, &host_name()?))
+    pub fn marks(&self) -> Marks<'_> {
+        Marks {
+            cluster: self.cluster,
+            id: &self.id,
+            path: &self.path,
+        }
     }
 
     pub fn is_held_here(&self) -> anyhow::Result<bool> {
-        self.is_held_by(&host_name()?)
-    }
-
-    fn is_held_by(&self, worker: &str) -> anyhow::Result<bool> {
-        let name = token_name(&self.id, worker);
-        Ok(self.cluster.tokens()?.iter().any(|(token, _)| token.name == name))
+        self.holding().is_held_by(&host_name()?)
     }
 
     /// Whether `token` is of the kind with which a worker mounts the volume while that is shared. Every
     /// worker that has created or mounted a volume has one, which also keeps the others from deleting it.
     pub fn is_shared_token(&self, token: &TokenView) -> bool {
-        let is_plain = token.name.strip_prefix(VOLUME_TOKEN) == Some(named_after(&token.name));
-        is_plain && token.directory == self.path && !token.missing
+        purpose_of(token) == Some(&VolumePurpose::Shared) && token.directory == self.path && !token.missing
+    }
+
+    /// Returns a shared token with which another than `worker` has the volume mounted.
+    pub fn shared_mount_except(&self, worker: Option<&str>) -> anyhow::Result<Option<TokenView>> {
+        let tokens = self.cluster.tokens()?.into_iter();
+        let mut used = tokens.filter_map(|(token, is_used)| is_used.then_some(token));
+        Ok(used.find(|token| self.is_shared_token(token) && Some(token.machine()) != worker))
     }
 
     /// Replaces the shared tokens of the `chosen` workers by ones whose secret nobody has.
     pub fn end_shared_mounts(&self, chosen: impl Fn(&str) -> bool) -> anyhow::Result<()> {
         for (token, _) in self.cluster.tokens()? {
-            if self.is_shared_token(&token) && chosen(named_after(&token.name)) {
-                self.cluster.create_token(&token.name, &self.path, None)?;
+            if self.is_shared_token(&token) && chosen(token.machine()) {
+                self.cluster
+                    .create_token(&token_request(token.role.clone(), &self.path))?;
                 self.cluster.revoke(&token)?;
             }
         }
@@ -88,60 +94,57 @@ impl<'a> Volume<'a> {
     /// holder's token ends.
     pub fn take(&self, drafts: &Drafts) -> anyhow::Result<MountString> {
         let worker = host_name()?;
-        let has_space = unless(NO_SPACE, self.free_record(&worker))?.is_some();
-        self.require_no_rival(&worker)?;
-        let created = self
-            .cluster
-            .create_token(&self.own_token_name()?, &self.path, None)?;
+        let has_space = unless(NO_SPACE, self.end_revoked_holder(&worker))?.is_some();
+        if let Some(shared) = self.shared_mount_except(Some(&worker))? {
+            // A holder's mount may be older than the volume's mark.
+            return Err(self.refusal(&self.holding().rival_of(&worker)?.unwrap_or(shared)));
+        }
+        let created = match self.holding().acquire(&worker, &self.path, Hold::Take)? {
+            Answer::Granted(created) => created,
+            Answer::Held(rival) => return Err(self.refusal(&rival)),
+        };
+        let new = &created.view;
         // The locks of a mount from before a crash end with its token.
         self.cluster
-            .revoke_where(|token, _| token.name == created.view.name && token.id != created.view.id)?;
-        if has_space && let Err(error) = unless(NO_SPACE, self.attachment().attach(&worker, Some(drafts))) {
-            self.cluster.revoke(&created.view)?;
-            // Another worker may have been faster.
-            return self.require_no_rival(&worker).and(Err(error));
-        }
-        // A worker that has lost the race for the record withdraws its token.
-        if let Err(error) = retry(SESSION_TIMEOUT, || self.require_no_rival(&worker)) {
-            return self.release().and(Err(error));
+            .revoke_where(|token, _| token.role == new.role && token.id != new.id)?;
+        if has_space && let Err(error) = unless(NO_SPACE, self.record().write(&worker, drafts)) {
+            self.cluster.revoke(new)?;
+            return Err(self.refusal_or(error, &worker));
         }
         MountString::decode(&created.token)
     }
 
-    /// Removes a record that has no token any more. Fails once if the record was that of `worker`, whose
+    /// Ends the mount of a recorded holder that has no token any more. Fails once if that is `worker`, whose
     /// engine would otherwise take the volume back at once.
-    fn free_record(&self, worker: &str) -> anyhow::Result<()> {
-        let Some(holder) = self.holder()? else {
+    fn end_revoked_holder(&self, worker: &str) -> anyhow::Result<()> {
+        let Some(recorded) = self.record().worker()? else {
             // This finishes an interrupted release, which would revoke the new token.
-            let finished = self.attachment().attach(worker, None);
-            return finished.or_else(|error| self.require_no_rival(worker).and(Err(error)));
+            let finished = self.record().admit(worker);
+            return finished.map(drop).map_err(|error| self.refusal_or(error, worker));
         };
-        if !self.is_held_by(&holder)? {
-            // The holder's mount may be older than the volume's mark.
-            self.end_shared_mounts(|other| other == holder)?;
-            self.attachment().detach(Some(&holder))?;
+        if !self.holding().is_held_by(&recorded)? {
+            // Its mount may be older than the volume's mark.
+            self.end_shared_mounts(|other| other == recorded)?;
+            self.record().detach(Some(&recorded))?;
             ensure!(
-                holder != worker,
+                recorded != worker,
                 "{MOVED}; its token here was revoked, so start again only if it is to stay here"
             );
         }
         Ok(())
     }
 
-    /// Fails if another worker holds the volume, or still has it mounted as a shared one.
-    fn require_no_rival(&self, worker: &str) -> anyhow::Result<()> {
-        let mut tokens = self.cluster.tokens()?;
-        tokens.retain(|(token, _)| named_after(&token.name) != worker);
-        let suffix = token_suffix(&self.id);
-        let holder = tokens.iter().find(|(token, _)| token.name.ends_with(&suffix));
-        let mut used = tokens.iter().filter(|(_, is_used)| *is_used);
-        let rival = holder.or_else(|| used.find(|(token, _)| self.is_shared_token(token)));
-        rival.map_or(Ok(()), |(token, _)| Err(self.refusal(token)))
+    /// Explains an `error` with the record, if another than `worker` has taken the volume meanwhile.
+    fn refusal_or(&self, error: anyhow::Error, worker: &str) -> anyhow::Error {
+        match self.holding().rival_of(worker) {
+            Ok(Some(rival)) => self.refusal(&rival),
+            _ => error,
+        }
     }
 
     /// Returns the error for a start while another worker has the `token`.
     pub fn refusal(&self, token: &TokenView) -> anyhow::Error {
-        let holder = named_after(&token.name);
+        let holder = token.machine();
         anyhow!(
             "{MOVED}: it is held by {holder}; stop its containers there. If {holder} is unreachable, run \
              `quorumfs token revoke {}` on a node, which ends its writes, and start again. If several workers \
@@ -162,15 +165,12 @@ impl<'a> Volume<'a> {
     }
 
     pub fn release(&self) -> anyhow::Result<()> {
-        self.attachment().detach(Some(&host_name()?))
+        self.record().detach(Some(&host_name()?))
     }
 
     /// Removes what belongs to the inode, after its directory was deleted.
     pub fn forget(&self) -> anyhow::Result<()> {
-        self.attachment().detach(None)?;
-        for access in [Access::Single, Access::Shared] {
-            self.cluster.remove_tree(&self.inode_mark(access))?;
-        }
-        Ok(())
+        self.record().detach(None)?;
+        self.marks().forget_inode()
     }
 }

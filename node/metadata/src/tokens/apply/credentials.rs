@@ -8,6 +8,7 @@
 //!   long as the token exists.
 
 use quorumfs_proto::scope::Owner;
+use quorumfs_proto::token_role::{Hold, TokenRole};
 use quorumfs_proto::{FsError, InodeNumber, Sha256};
 
 use super::scopes::add_scope;
@@ -31,6 +32,7 @@ impl RowWriter {
         &mut self,
         id: TokenId,
         credential: &Credential,
+        hold: Option<Hold>,
         cluster_key: ClusterKey,
     ) -> Result<(), Failure> {
         self.require_level(level::CREDENTIALS)?;
@@ -41,6 +43,9 @@ impl RowWriter {
             Some(_) => return Err(FsError::Exists.into()),
             None => {}
         }
+        if let Some(hold) = hold {
+            self.require_hold(&credential.role, hold)?;
+        }
         self.atomically(|writer| {
             if let Some(holder) = &credential.user {
                 writer.give_token(id, holder)?;
@@ -48,6 +53,19 @@ impl RowWriter {
             writer.ensure_cluster_key(cluster_key);
             writer.add_credential(id, credential.clone())
         })
+    }
+
+    /// Fails unless the worker in `role` may hold its volume. The tokens of 0.6.0 count too, because their names
+    /// give them a role.
+    fn require_hold(&self, role: &TokenRole, hold: Hold) -> Result<(), Failure> {
+        let volume = role.held_volume().ok_or(FsError::InvalidArgument)?;
+        let mut holders = self.mount_credentials()?;
+        holders.retain(|(_, other)| other.role.held_volume() == Some(volume));
+        let has_rival = holders.iter().any(|(_, other)| other.role != *role);
+        if has_rival || (hold == Hold::Keep && holders.is_empty()) {
+            return Err(FsError::WouldBlock.into());
+        }
+        Ok(())
     }
 
     /// Stores `credential` with the time of this entry. It may replace an API token. The result is
