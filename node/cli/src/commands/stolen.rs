@@ -7,8 +7,12 @@
 //! - The command keeps no state, and a repetition does only what is left.
 //! - A step that fails is reported, and does not keep the others from being tried.
 
+mod decision;
 mod descent;
+mod inventory;
 mod plan;
+#[cfg(test)]
+mod tests;
 
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
@@ -18,8 +22,7 @@ use clap::Args;
 use itertools::Itertools as _;
 use jiff::Timestamp;
 use quorumfs_api::access::TokenView;
-use quorumfs_api::identities::{AuthorityView, TheftRequest, TheftsView};
-use quorumfs_api::machines::is_same_host;
+use quorumfs_api::identities::{AuthorityView, TheftRequest};
 use quorumfs_api::membership::{MembershipView, RemoveRequest};
 use quorumfs_api_client::{Connection, Node, decode, encoded, has_error_code};
 use quorumfs_local::exit_codes::{ATTENTION, FAILED};
@@ -29,9 +32,11 @@ use quorumfs_proto::Sha256;
 use quorumfs_runtime::tls::fingerprint;
 use quorumfs_runtime::tls::issue::Subject;
 
-use self::plan::{Inventory, Plan};
+use self::decision::{Decision, decide};
+use self::inventory::Inventory;
+use self::plan::Plan;
 use super::tls::rotation;
-use crate::credentials::{self, Credential, to_check};
+use crate::credentials::{self, to_check};
 
 /// The number of tokens that are revoked at a time. Each revocation may wait four seconds for the mounts.
 const PARALLEL_MAX: usize = 64;
@@ -64,40 +69,14 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
         .transpose()?;
     let node = Node::of(connection)?;
     let inventory = Inventory::read(&node)?;
-    let mut plan = inventory.plan(&wanted.machine)?;
-    // The cluster forgets who has used a revoked credential, so a repetition could not ask this question.
-    let suspects = inventory.suspects(&plan, &wanted.keep);
-    ensure!(
-        suspects.is_empty(),
-        "nothing was changed, because '{}' names a credential of machines that have others too: {}. Repeat the command with the ID \
-         of the stolen machine, or with `--keep {}` if it is not listed",
-        wanted.machine,
-        printable(&suspects.iter().map(|other| other.title()).join(", ")),
-        suspects.iter().filter_map(|other| other.id.as_ref()).join(",")
-    );
-    let ancestors = descent::extend(&mut plan, &inventory, since, &wanted.keep);
-    let thefts: TheftsView = node.get("/thefts")?;
-    let machines = thefts.machines.iter();
-    let is_this = |name: &str| name == wanted.machine || is_same_host(name, &plan.name);
-    let earlier = machines
-        .filter(|(name, _)| is_this(name))
-        .map(|(_, time)| time.clone())
-        .max();
-    // A member that has been removed is no longer found by its slot.
-    let must_rotate = plan.has_authority || (earlier.is_some() && thefts.exposed);
-    let credentials = plan.credentials();
-    ensure!(
-        earlier.is_some()
-            || plan.is_node
-            || !credentials.is_empty()
-            || !plan.certificates.is_empty()
-            || !plan.machines.is_empty(),
-        "no node, certificate or token belongs to '{}'; `quorumfs machines` shows the names, and the command must run on \
-         another machine. Give a removed node's host name; if that fails too, run `quorumfs tls rotate --stolen-at TIME`",
-        wanted.machine
-    );
-    let has_new_key = plan.certificates.iter().any(|found| !found.revoked);
-    let is_new = earlier.is_none() || has_new_key;
+    let Decision {
+        plan,
+        ancestors,
+        is_new,
+        has_work,
+        must_rotate,
+        successor,
+    } = decide(&inventory, &wanted.machine, since, &wanted.keep)?;
     ensure!(
         !is_revoking_itself(connection, &node, &plan),
         "that machine has this command's own credential, which must be revoked too; run it as root on a node"
@@ -105,9 +84,7 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
     if must_rotate {
         rotation::require_token(connection)?;
     }
-    let has_work = is_new || !credentials.is_empty();
     if has_work {
-        let successor = earlier.filter(|earlier| has_successor(&credentials, earlier, since));
         agree(wanted, &plan, is_new, successor)?;
     }
 
@@ -232,19 +209,6 @@ fn foreign_authority(connection: &Connection, plan: &Plan) -> Option<String> {
     }
     say_aside!("{text}");
     None
-}
-
-/// Whether some of `credentials` are newer than the `earlier` theft of this name, and no later theft is
-/// claimed `since`.
-fn has_successor(credentials: &[Credential], earlier: &str, since: Option<Timestamp>) -> bool {
-    let earlier = earlier.parse::<Timestamp>().ok();
-    let is_newer = |found: &Credential| {
-        found
-            .created
-            .as_ref()
-            .is_none_or(|time| time.parse().ok() > earlier)
-    };
-    since <= earlier && credentials.iter().any(is_newer)
 }
 
 /// Shows the plan, and fails unless the user agrees. `successor` is the time of an earlier theft, if its

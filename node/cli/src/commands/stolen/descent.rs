@@ -9,7 +9,8 @@ use jiff::Timestamp;
 use quorumfs_api::access::{CredentialView, LINK_SCOPE};
 use quorumfs_api::machines::is_same_host;
 
-use super::plan::{Inventory, Plan};
+use super::inventory::Inventory;
+use super::plan::Plan;
 use crate::credentials::{Credential, of_certificate, of_invitation, of_token, short_key};
 
 /// What becomes of a credential.

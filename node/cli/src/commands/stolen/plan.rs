@@ -6,35 +6,17 @@
 //! Invariant: a credential that is known to be on the machine is in the plan, even if other machines use it
 //! too.
 
-use std::collections::BTreeMap;
-
 use itertools::Itertools as _;
 use quorumfs_api::access::{CredentialView, MountView, PASSWORD_SCOPE, TokenView};
-use quorumfs_api::identities::{CertificateView, InvitationView, TheftsView};
+use quorumfs_api::identities::{CertificateView, InvitationView};
 use quorumfs_api::machines::{MachineView, is_same_host, select, users_of};
-use quorumfs_api::membership::{MemberView, MembershipView};
-use quorumfs_api_client::Node;
+use quorumfs_api::membership::MemberView;
 use quorumfs_proto::address::host_of;
 use quorumfs_proto::token_role::TokenRole;
-use quorumfs_runtime::this_machine;
 
+use super::inventory::Inventory;
 use crate::commands::members::slot_among;
-use crate::credentials::{self, optional_list};
-
-/// What the cluster knows about its machines.
-#[derive(Default)]
-pub struct Inventory {
-    machines: Vec<MachineView>,
-    /// The ID of the machine on which this command runs, which has not been stolen.
-    own: Option<String>,
-    /// The names and IDs under which thefts are recorded, each with the time in RFC 3339.
-    pub thefts: BTreeMap<String, String>,
-    members: Vec<MemberView>,
-    pub certificates: Vec<CertificateView>,
-    pub tokens: Vec<TokenView>,
-    pub invitations: Vec<InvitationView>,
-    mounts: Vec<MountView>,
-}
+use crate::credentials;
 
 /// What must end.
 pub struct Plan {
@@ -63,19 +45,6 @@ pub struct Plan {
 }
 
 impl Inventory {
-    pub fn read(node: &Node) -> anyhow::Result<Inventory> {
-        Ok(Inventory {
-            machines: node.get("/machines")?,
-            own: this_machine::identify().map(|this| this.machine.id.to_string()),
-            thefts: node.get::<TheftsView>("/thefts")?.machines,
-            members: node.get::<MembershipView>("/membership")?.members,
-            certificates: optional_list(node, "/certificates")?,
-            tokens: node.get("/tokens")?,
-            invitations: optional_list(node, "/invitations")?,
-            mounts: node.get("/mounts?all=true")?,
-        })
-    }
-
     /// Returns the plan for the machines with this name, ID or slot.
     pub fn plan(&self, machine: &str) -> anyhow::Result<Plan> {
         let named_slot = self.slot_of(machine)?;
@@ -393,6 +362,7 @@ fn uses(mount: &MountView, token: &TokenView) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use quorumfs_proto::token_role::VolumePurpose;
     use serde_json::{from_value, json};
 
     use super::*;
@@ -402,7 +372,6 @@ mod tests {
         let token = |id: &str, name: &str| TokenView {
             id: id.into(),
             name: name.into(),
-            role: TokenRole::of_name(name),
             ..TokenView::default()
         };
         let mount = |location: &str, token| MountView {
@@ -424,8 +393,17 @@ mod tests {
             .unwrap(),
             tokens: from_value(json!([
                 token("1", "b"),
-                token("2", "volumes of b"),
-                token("3", "volume on b for CSI 12"),
+                TokenView {
+                    role: TokenRole::Worker { name: "b".into() },
+                    ..token("2", "plugin")
+                },
+                TokenView {
+                    role: TokenRole::Volume {
+                        worker: "b".into(),
+                        purpose: VolumePurpose::Shared
+                    },
+                    ..token("3", "volume")
+                },
                 token("4", "photos"),
                 token("5", "b.y.org"),
                 token("6", "bb"),

@@ -1,0 +1,46 @@
+//! Reads everything on which `stolen` bases its decision.
+
+use std::collections::BTreeMap;
+
+use quorumfs_api::access::{MountView, TokenView};
+use quorumfs_api::identities::{CertificateView, InvitationView, TheftsView};
+use quorumfs_api::machines::MachineView;
+use quorumfs_api::membership::{MemberView, MembershipView};
+use quorumfs_api_client::Node;
+use quorumfs_runtime::this_machine;
+
+use crate::credentials::optional_list;
+
+/// What the cluster knows about its machines.
+#[derive(Default)]
+pub struct Inventory {
+    pub machines: Vec<MachineView>,
+    /// The ID of the machine on which this command runs, which has not been stolen.
+    pub own: Option<String>,
+    /// The names and IDs under which thefts are recorded, each with the time in RFC 3339.
+    pub thefts: BTreeMap<String, String>,
+    /// Whether the secrets that a stolen node knows have yet to be replaced.
+    pub is_exposed: bool,
+    pub members: Vec<MemberView>,
+    pub certificates: Vec<CertificateView>,
+    pub tokens: Vec<TokenView>,
+    pub invitations: Vec<InvitationView>,
+    pub mounts: Vec<MountView>,
+}
+
+impl Inventory {
+    pub fn read(node: &Node) -> anyhow::Result<Inventory> {
+        let thefts = node.get::<TheftsView>("/thefts")?;
+        Ok(Inventory {
+            machines: node.get("/machines")?,
+            own: this_machine::identify().map(|this| this.machine.id.to_string()),
+            thefts: thefts.machines,
+            is_exposed: thefts.exposed,
+            members: node.get::<MembershipView>("/membership")?.members,
+            certificates: optional_list(node, "/certificates")?,
+            tokens: node.get("/tokens")?,
+            invitations: optional_list(node, "/invitations")?,
+            mounts: node.get("/mounts?all=true")?,
+        })
+    }
+}
