@@ -9,7 +9,7 @@ mod access {
     mod certificates;
     mod confined_mounts;
     mod confinement;
-    mod logins;
+    pub(crate) mod logins;
     mod people;
     mod permissions;
     mod theft;

@@ -27,7 +27,12 @@ impl MountToken {
         let reply = cluster
             .http(cluster.leader())
             .post_with("/tokens", &headers, fields.to_string());
-        let created: Value = reply.expect(&[201]).json();
+        MountToken::of(sandbox, &reply.expect(&[201]).json())
+    }
+
+    /// Stores the token in this response of `POST /tokens`.
+    #[track_caller]
+    pub fn of(sandbox: &Sandbox, created: &Value) -> MountToken {
         let text = |field: &str| created[field].as_str().expect("a string");
         let file = sandbox.path(format!("{}.token", text("id")));
         let opened = std::fs::File::options()

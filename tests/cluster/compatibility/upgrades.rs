@@ -3,6 +3,7 @@
 //! The old cluster has zones, added disks, snapshots, mount tokens and an unfinished multipart upload. All of
 //! them must work after the upgrade, and the old mounts must keep working throughout.
 
+mod credentials;
 mod full_disk;
 
 use std::fs;
