@@ -4,18 +4,17 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, State};
+use axum::extract::State;
 use axum::http::{Method, Uri};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::{any, get, options};
+use axum::routing::{any, options};
+use quorumfs_api::endpoints;
 use tower_http::catch_panic::CatchPanicLayer;
-use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt as _};
-use utoipa_axum::routes;
 
 use crate::files::error::{self, ApiError, ErrorCode};
 use crate::files::{Gateway, Service, buffered, origin};
-use crate::openapi::with_empty_path;
 use crate::rest::{archive, download, list, quota, settings, status, upload};
+use crate::routes::Routes;
 use crate::s3::publication;
 use crate::{backup, dav, s3, snapshots};
 
@@ -24,14 +23,20 @@ const JSON_BYTES_MAX: usize = 4 << 10;
 
 impl Gateway {
     /// Returns the routes of REST and WebDAV, together with `admin`.
-    pub fn rest(&self, admin: Router) -> Router {
-        Router::from(routes())
+    pub fn rest(&self, admin: Routes) -> Router {
+        routes()
+            .into_router()
+            // Windows sends `OPTIONS /` before it connects to a WebDAV share.
+            .route("/", options(dav::options))
+            .route("/dav", any(dav::serve))
+            .route("/dav/", any(dav::serve))
+            .route("/dav/{*path}", any(dav::serve))
             .layer(axum::middleware::map_response_with_state(
                 self.0.clone(),
                 explain_full_disks,
             ))
             .with_state(self.0.clone())
-            .merge(admin)
+            .merge(admin.into_router())
             .fallback(not_found)
             .method_not_allowed_fallback(method_not_allowed)
             .layer(axum::middleware::from_fn_with_state(
@@ -48,42 +53,33 @@ impl Gateway {
     }
 }
 
-/// Returns the file API's part of the OpenAPI document.
-pub fn document() -> utoipa::openapi::OpenApi {
-    routes().into_openapi()
-}
-
-fn routes() -> OpenApiRouter<Arc<Service>> {
-    let limit = DefaultBodyLimit::max(JSON_BYTES_MAX);
-    // `get` also handles HEAD. The file routes are also registered without a path, so that they report an
-    // empty path instead of 404.
-    let file = routes!(upload::upload, upload::delete).map(|changes| get(download::download).merge(changes));
-    let quota = routes!(quota::show, quota::set, quota::remove).layer(limit);
-    let archive = routes!(archive::archive, archive::selection)
-        .layer(DefaultBodyLimit::max(archive::SELECTION_BYTES_MAX));
-    OpenApiRouter::new()
-        .merge(with_empty_path(file, &["", "/"]))
-        .merge(with_empty_path(routes!(quota::end_scope), &["/"]))
-        .merge(with_empty_path(
-            routes!(publication::publish, publication::withdraw),
-            &["/"],
-        ))
-        .merge(with_empty_path(quota, &["", "/"]))
-        .merge(with_empty_path(routes!(download::download), &["", "/"]))
-        .merge(with_empty_path(archive, &["/"]))
-        .merge(with_empty_path(routes!(status::copies), &["/"]))
-        .routes(routes!(list::list))
-        .routes(routes!(status::status))
-        .routes(routes!(settings::show, settings::set).layer(limit))
-        // Windows sends `OPTIONS /` before it connects to a WebDAV share.
-        .route("/", options(dav::options))
-        .route("/dav", any(dav::serve))
-        .route("/dav/", any(dav::serve))
-        .route("/dav/{*path}", any(dav::serve))
+fn routes() -> Routes<Arc<Service>> {
+    Routes::default()
+        .serve(endpoints::Upload::ROUTE, upload::upload)
+        .serve(endpoints::DeleteFile::ROUTE, upload::delete)
+        .serve(endpoints::Download::ROUTE, download::download)
+        .serve(endpoints::DOWNLOAD_UPLOADED, download::download)
+        .serve(endpoints::ListFiles::ROUTE, list::list)
+        .serve(endpoints::GetStatus::ROUTE, status::status)
+        .serve(endpoints::ListCopies::ROUTE, status::copies)
+        .serve(endpoints::GetQuota::ROUTE, quota::show)
+        .serve_up_to(endpoints::SetQuota::ROUTE, quota::set, JSON_BYTES_MAX)
+        .serve(endpoints::RemoveQuota::ROUTE, quota::remove)
+        .serve(endpoints::EndScope::ROUTE, quota::end_scope)
+        .serve(endpoints::PublishBucket::ROUTE, publication::publish)
+        .serve(endpoints::WithdrawBucket::ROUTE, publication::withdraw)
+        .serve(endpoints::GetArchive::ROUTE, archive::archive)
+        .serve_up_to(
+            endpoints::ArchiveSelection::ROUTE,
+            archive::selection,
+            archive::SELECTION_BYTES_MAX,
+        )
+        .serve(endpoints::GetSettings::ROUTE, settings::show)
+        .serve_up_to(endpoints::ChangeSettings::ROUTE, settings::set, JSON_BYTES_MAX)
         .merge(
             snapshots::routes()
                 .merge(backup::routes())
-                .layer(DefaultBodyLimit::max(4 * JSON_BYTES_MAX)),
+                .with_body_limit(4 * JSON_BYTES_MAX),
         )
 }
 

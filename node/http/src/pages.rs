@@ -6,18 +6,16 @@
 
 use std::sync::LazyLock;
 
-use axum::Router;
 use axum::extract::Path;
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderMap};
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use headers::{HeaderMapExt as _, IfNoneMatch};
 use sha2::{Digest as _, Sha256};
 
+use quorumfs_api::endpoints;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
+use quorumfs_node_gateway::routes::Routes;
 
 /// The page may load only embedded assets and the files that it previews, even if a file name contains
 /// markup.
@@ -49,23 +47,14 @@ static VERSION: LazyLock<String> = LazyLock::new(|| {
 });
 
 /// Returns the routes of the pages.
-pub fn routes() -> Router {
-    OpenApiRouter::new()
-        .routes(routes!(page))
-        .route("/browse", get(page))
-        .route("/browse/", get(page))
-        .route("/browse/{*path}", get(page))
-        .route("/assets/{name}", get(asset))
-        .into()
+pub fn routes() -> Routes {
+    Routes::default()
+        .serve(endpoints::GetDashboard::ROUTE, page)
+        .serve(endpoints::GetBrowser::ROUTE, page)
+        .serve(endpoints::GetAsset::ROUTE, asset)
 }
 
-/// Returns the dashboard.
-#[utoipa::path(
-    get,
-    path = "/",
-    tag = "node",
-    responses((status = 200, description = "An HTML page", content_type = "text/html", body = String))
-)]
+/// Serves `GetDashboard` and `GetBrowser`.
 pub(crate) async fn page() -> impl IntoResponse {
     (
         [
@@ -77,6 +66,7 @@ pub(crate) async fn page() -> impl IntoResponse {
     )
 }
 
+/// Serves `GetAsset`.
 async fn asset(Path(name): Path<String>, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
     let asset = ASSETS.iter().find(|(known, _)| *known == name);
     let Some((_, text)) = asset else {
@@ -110,6 +100,7 @@ mod tests {
     async fn get(path: &str, tag: &str) -> Response {
         let request = Request::get(path).header("if-none-match", tag);
         routes()
+            .into_router()
             .oneshot(request.body(Body::empty()).unwrap())
             .await
             .unwrap()

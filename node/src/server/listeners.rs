@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use axum::{Extension, Router};
+use axum::Extension;
 use quorumfs_flow::Watched;
 use quorumfs_proto::limits::MESSAGE_BYTES_MAX;
 use quorumfs_wire::enrollment_server::EnrollmentServer;
@@ -199,7 +199,6 @@ pub async fn serve_http(
         client: client.clone(),
         // Cannot fail: the status has only numbers, names and lists.
         status: Arc::new(move || serde_json::json!(status::status(&for_status, s3_url.clone()))),
-        admin: Router::new(),
         purge_obstacle: Arc::new(move || for_purge.parts()?.omissions.purge_obstacle()),
         backup_facts: Arc::new(move |top| {
             let node = for_backups.clone();
@@ -222,7 +221,7 @@ pub async fn serve_http(
         tls.is_some(),
         state.request_timeout,
     ));
-    let admin = admin::router(node.clone(), config.secret.clone())
+    let admin = admin::routes(node.clone(), config.secret.clone())
         .layer((
             Extension(client),
             Extension(authorizer.clone()),

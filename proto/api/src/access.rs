@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorumfs_proto::token_role::{Hold, TokenRole};
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
+use utoipa::ToSchema;
 
 use crate::token_role::{self, RoleFields, decoded_with_role};
 
@@ -17,7 +17,7 @@ pub fn token_parts(token: &str) -> Option<(&str, &str)> {
 }
 
 /// The permissions of a token. Each scope includes the preceding ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Scope {
     /// Read files and cluster status.
@@ -201,8 +201,7 @@ pub struct NewToken {
 }
 
 /// The parameters of `GET /mounts`.
-#[derive(Debug, Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
+#[derive(Debug, Deserialize)]
 pub struct MountsQuery {
     /// Also list the absent mounts, and those that were fenced within the last day.
     #[serde(default)]
@@ -355,7 +354,7 @@ pub struct NewShare {
 }
 
 /// A login request, with either `token`, or `user` and `password`.
-#[derive(Deserialize, ToSchema)]
+#[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LoginRequest {
     /// The token.

@@ -1,13 +1,10 @@
-//! Error responses: their codes, their body, and the errors that many routes have in common.
-//!
-//! A route lists such an error by name, and the comment of the error is its description in the OpenAPI
-//! document.
+//! Error responses: their codes and their body.
 
 mod codes;
 mod response;
 
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoResponses, ToSchema};
+use utoipa::ToSchema;
 
 pub use codes::ErrorCode;
 pub use response::ApiError;
@@ -30,33 +27,3 @@ impl ErrorBody {
         self.code == code.name()
     }
 }
-
-/// The request is invalid
-#[derive(IntoResponses)]
-#[response(status = 400)]
-pub struct InvalidRequest;
-
-/// The path does not exist
-#[derive(IntoResponses)]
-#[response(status = 404)]
-pub struct NoSuchPath;
-
-/// There is no such snapshot
-#[derive(IntoResponses)]
-#[response(status = 404)]
-pub struct NoSuchSnapshot;
-
-/// The node is still starting
-#[derive(IntoResponses)]
-#[response(status = 503)]
-pub struct Starting;
-
-/// There is no leader
-#[derive(IntoResponses)]
-#[response(status = 503)]
-pub struct NoLeader;
-
-/// Timed out waiting for a quorum
-#[derive(IntoResponses)]
-#[response(status = 503)]
-pub struct NoQuorum;

@@ -150,3 +150,11 @@ pub struct StatusPublicBucket {
     /// Whether the directory at that path, or one above it, has a public access block.
     pub blocked: bool,
 }
+
+/// The parameters of an archive.
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Selection {
+    /// The query of `GET`, such as `format=zip&only=a&only=b`.
+    pub query: String,
+}

@@ -1,5 +1,5 @@
-//! The paths, bodies and errors of the REST API, shared by the node and the `quorumfs` command. Only this
-//! crate and `quorumfs_reports` derive OpenAPI schemas. The comments of the types and fields are the
+//! The [`endpoints`], bodies and errors of the REST API, shared by the node and the `quorumfs` command. Only
+//! this crate and `quorumfs_reports` derive OpenAPI schemas. The comments of the types and fields are the
 //! descriptions in `/openapi.json`.
 //!
 //! The command must work with nodes of the previous and the next release, so:
@@ -12,10 +12,11 @@
 //!   default. The exceptions are [`health::ClusterState`] and [`healing::FileState`]: exit codes depend on
 //!   them, so they cannot be extended.
 //!
-//! This crate knows no routes and does no I/O.
+//! This crate knows no handlers and does no I/O.
 
 pub mod access;
 pub mod backups;
+pub mod endpoints;
 pub mod errors;
 mod fields;
 pub mod files;

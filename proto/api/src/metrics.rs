@@ -6,7 +6,7 @@ use quorumfs_proto::ClientKind;
 use quorumfs_proto::measure::HistogramSnapshot;
 use quorumfs_reports::tasks::TaskReport;
 use serde::{Deserialize, Serialize, Serializer};
-use utoipa::{IntoParams, ToSchema};
+use utoipa::ToSchema;
 
 use crate::health::{ClusterState, Survival};
 use crate::load::MountRates;
@@ -420,8 +420,7 @@ pub struct MountRow {
 }
 
 /// The query of `GET /metrics`.
-#[derive(Debug, Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
+#[derive(Debug, Deserialize)]
 pub struct FormatQuery {
     /// `json` or `prometheus`; takes precedence over the `Accept` header.
     pub format: Option<String>,

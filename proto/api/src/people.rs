@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
+use utoipa::ToSchema;
 
 use crate::access::TokenView;
 
@@ -68,8 +68,7 @@ pub struct PasswordLink {
 }
 
 /// The parameters of `DELETE /users/{name}`.
-#[derive(Debug, Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
+#[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RemovalQuery {
     /// The user who takes over the share links to the folders that both reach.
@@ -141,7 +140,7 @@ pub struct SavedPeople {
 }
 
 /// A request to choose a password, with either `link`, or `user` and `old_password`.
-#[derive(Deserialize, ToSchema)]
+#[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PasswordRequest {
     /// The end of the link for choosing a password, after `#password=`.

@@ -1,11 +1,13 @@
 //! Sends requests generated from the OpenAPI document. No endpoint may return a server error or an
 //! undocumented response.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
 
 use quorumfs_tests::environment::tool;
 use quorumfs_tests::{Cluster, Random, Sandbox};
+use serde_json::Value;
 
 /// The statuses that indicate a server bug. The documented ones are excluded: an unsupported method (501), an
 /// unreachable node or leader (503), and a full disk (507).
@@ -19,6 +21,35 @@ const CHECKS: &str =
     "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance";
 /// How long to send generated requests, in seconds.
 const LIMIT_S: &str = "60";
+
+/// The document is generated from the declarations, so this also finds an endpoint that has no handler.
+#[test]
+fn each_path_serves_exactly_its_documented_methods() {
+    let sandbox = Sandbox::light("methods");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let http = cluster.http(1);
+    let document: Value = http.get("/openapi.json").json();
+    let paths = document["paths"].as_object().expect("paths");
+    assert!(paths.contains_key("/upload/{path}") && paths.contains_key("/login"));
+    for (path, operations) in paths {
+        let operations = operations.as_object().expect("operations");
+        let mut documented: BTreeSet<String> =
+            operations.keys().map(|method| method.to_uppercase()).collect();
+        if documented.contains("GET") {
+            documented.insert("HEAD".into());
+        }
+        if path == "/" {
+            // For WebDAV clients.
+            documented.insert("OPTIONS".into());
+        }
+        let refusal = http
+            .ask("PATCH", &path.replace(['{', '}'], ""), "")
+            .expect(&[405]);
+        let allowed = refusal.header("allow").expect("the allowed methods");
+        let served: BTreeSet<String> = allowed.split(',').map(|method| method.trim().into()).collect();
+        assert_eq!(served, documented, "{path}");
+    }
+}
 
 #[test]
 fn made_up_requests_are_answered_as_the_document_says() {

@@ -30,7 +30,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("node/src", "server grpc"),
     (
         "node/gateway/src",
-        "router backup snapshots s3 dav rest files connections openapi",
+        "router backup snapshots s3 dav rest files connections routes",
     ),
     (
         "node/cluster/src",

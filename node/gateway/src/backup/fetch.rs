@@ -18,7 +18,6 @@ use axum::http::Uri;
 use axum::response::Response;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
-use quorumfs_api::errors;
 use quorumfs_api::transfer::{BLOCK_BYTES, Details, Fetched, Has, Version, Want, frame};
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{Attributes, FileKind, Query, codec};
@@ -41,23 +40,7 @@ const PREPARED_MAX: usize = 16;
 /// A file of at most this size is read while its entry is prepared, with its holes as zeros.
 const SMALL_BYTES_MAX: u64 = 256 << 10;
 
-/// Returns entries of a snapshot to a backup, in a binary format. It changes nothing.
-#[utoipa::path(
-    post,
-    path = "/snapshots/{name}/fetch",
-    tag = "snapshots",
-    params(
-        ("name" = String, Path, description = "The name of the snapshot"),
-        ("since" = Option<String>, Query, description = "A snapshot from which the backup has files; it need not exist"),
-    ),
-    request_body(content = Vec<u8>, content_type = "application/octet-stream"),
-    responses(
-        (status = 200, description = "The entries", body = Vec<u8>, content_type = "application/octet-stream"),
-        errors::InvalidRequest,
-        errors::NoSuchSnapshot,
-        errors::NoQuorum,
-    )
-)]
+/// Serves `FetchForBackup`.
 pub(crate) async fn fetch_for_backup(
     caller: Caller,
     uri: Uri,

@@ -12,7 +12,6 @@ use axum::http::Uri;
 use axum::response::Response;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
-use quorumfs_api::errors;
 use quorumfs_api::transfer::{Listed, Overview, frame};
 use quorumfs_proto::{FileKind, Name};
 
@@ -25,19 +24,7 @@ use crate::files::error::ApiError;
 use crate::files::omitted::Omitted;
 use crate::files::path::{display, joined};
 
-/// Lists a snapshot for a backup, in a binary format.
-#[utoipa::path(
-    get,
-    path = "/snapshots/{name}/listing",
-    tag = "snapshots",
-    params(("name" = String, Path, description = "The name of the snapshot")),
-    responses(
-        (status = 200, description = "The listing", body = Vec<u8>, content_type = "application/octet-stream"),
-        errors::InvalidRequest,
-        errors::NoSuchSnapshot,
-        errors::NoQuorum,
-    )
-)]
+/// Serves `ListForBackup`.
 pub(crate) async fn list_for_backup(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
     let progress = Arc::clone(&caller.progress);
     let source = Source::of(caller, &uri).await?;

@@ -13,21 +13,35 @@ mod source;
 
 use std::sync::Arc;
 
-use axum::extract::DefaultBodyLimit;
+use quorumfs_api::endpoints;
 use quorumfs_api::transfer::REQUEST_BYTES_MAX;
-use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt as _};
-use utoipa_axum::routes;
 
 use crate::files::Service;
+use crate::routes::Routes;
 
-pub(super) fn routes() -> OpenApiRouter<Arc<Service>> {
-    let limit = DefaultBodyLimit::max(object_metadata::BODY_BYTES_MAX);
-    OpenApiRouter::new()
-        .routes(routes!(send::send))
-        .routes(routes!(listing::list_for_backup))
-        .routes(routes!(fetch::fetch_for_backup).layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX)))
-        .routes(routes!(object_metadata::restore_s3_metadata).layer(limit))
-        .routes(routes!(restoring::present_settings))
-        .routes(routes!(restoring::check_replaced_files).layer(limit))
-        .routes(routes!(restoring::revive_mount_tokens))
+pub(super) fn routes() -> Routes<Arc<Service>> {
+    let limit = object_metadata::BODY_BYTES_MAX;
+    Routes::default()
+        .serve(endpoints::StreamSnapshot::ROUTE, send::send)
+        .serve(endpoints::ListForBackup::ROUTE, listing::list_for_backup)
+        .serve_up_to(
+            endpoints::FetchForBackup::ROUTE,
+            fetch::fetch_for_backup,
+            REQUEST_BYTES_MAX,
+        )
+        .serve_up_to(
+            endpoints::RestoreS3Metadata::ROUTE,
+            object_metadata::restore_s3_metadata,
+            limit,
+        )
+        .serve(endpoints::GetPresentSettings::ROUTE, restoring::present_settings)
+        .serve_up_to(
+            endpoints::CheckReplacedFiles::ROUTE,
+            restoring::check_replaced_files,
+            limit,
+        )
+        .serve(
+            endpoints::ReviveMountTokens::ROUTE,
+            restoring::revive_mount_tokens,
+        )
 }

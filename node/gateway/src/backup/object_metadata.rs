@@ -9,7 +9,6 @@ use std::sync::Arc;
 use axum::Json;
 use axum::http::Uri;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use quorumfs_api::errors;
 use quorumfs_api::snapshots::{RestoredMetadata, SavedMetadata};
 use quorumfs_proto::command::Target;
 use quorumfs_proto::object::{ObjectChange, ObjectDetail, ObjectLookup, ObjectRecord, Part};
@@ -97,23 +96,7 @@ pub(super) async fn export(access: &Access, inode: InodeNumber) -> Result<Option
     Ok(saved.map(|saved| BASE64_STANDARD.encode(codec::encode_checked_as(FORMAT, &saved))))
 }
 
-/// Restores the S3 metadata of a file or directory that was copied from a backup.
-///
-/// The node reads the whole file to check that the metadata belongs to it.
-#[utoipa::path(
-    put,
-    path = "/s3-metadata/{*path}",
-    tag = "snapshots",
-    params(("path" = String, Path, description = "The file or directory")),
-    request_body = SavedMetadata,
-    responses(
-        (status = 200, description = "The path has S3 metadata", body = RestoredMetadata),
-        (status = 400, description = "The path or the metadata is invalid"),
-        errors::NoSuchPath,
-        (status = 409, description = "The metadata belongs to other data"),
-        (status = 503, description = "Timed out waiting for a quorum or for the file's data"),
-    )
-)]
+/// Serves `RestoreS3Metadata`.
 pub(crate) async fn restore_s3_metadata(
     caller: Caller,
     uri: Uri,

@@ -3,7 +3,6 @@
 use axum::Json;
 use axum::http::StatusCode;
 use percent_encoding::percent_decode_str;
-use quorumfs_api::errors;
 use quorumfs_api::restores::{ReplacedFiles, RestoredDirectory};
 use quorumfs_api::transfer::PresentSettings;
 use quorumfs_proto::path_lock::PathUse;
@@ -18,13 +17,7 @@ use crate::files::error::{ApiError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body};
 use crate::files::path::decode_names;
 
-/// Returns the present quotas, exclusions, public buckets and snapshot settings, as a backup saves them.
-#[utoipa::path(
-    get,
-    path = "/restores/settings",
-    tag = "snapshots",
-    responses((status = 200, description = "The settings", body = Object), errors::NoQuorum)
-)]
+/// Serves `GetPresentSettings`.
 pub(crate) async fn present_settings(caller: Caller) -> Result<Json<PresentSettings>, ApiError> {
     let access = caller.access().await?;
     let facts = facts_of(&access, InodeNumber::ROOT).await?;
@@ -34,19 +27,7 @@ pub(crate) async fn present_settings(caller: Caller) -> Result<Json<PresentSetti
     }))
 }
 
-/// Checks that nobody uses the files that a restore is about to replace or remove.
-#[utoipa::path(
-    post,
-    path = "/restores/replaced-files",
-    tag = "snapshots",
-    request_body = ReplacedFiles,
-    responses(
-        (status = 204, description = "No mount writes or locks them"),
-        errors::InvalidRequest,
-        (status = 409, description = "A mount or a WebDAV client uses one of them, or a mount does not respond"),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `CheckReplacedFiles`.
 pub(crate) async fn check_replaced_files(caller: Caller, body: ReceivedBody) -> Result<StatusCode, ApiError> {
     let example = r#"{"path": "app", "files": [{"inode": 7, "path": "app/db"}]}"#;
     let request: ReplacedFiles = json_body(body, example)?;
@@ -80,18 +61,7 @@ async fn is_locked(access: &Access, path: &str) -> Result<bool, ApiError> {
     }
 }
 
-/// Gives the mount tokens of a deleted directory its restored copy. Does nothing if it has no such tokens.
-#[utoipa::path(
-    post,
-    path = "/restores/mount-tokens",
-    tag = "snapshots",
-    request_body = RestoredDirectory,
-    responses(
-        (status = 204, description = "Any such tokens have the copy"),
-        errors::InvalidRequest,
-        errors::NoQuorum,
-    )
-)]
+/// Serves `ReviveMountTokens`.
 pub(crate) async fn revive_mount_tokens(caller: Caller, body: ReceivedBody) -> Result<StatusCode, ApiError> {
     let RestoredDirectory { original, copy } = json_body(body, r#"{"original": 7, "copy": 4711}"#)?;
     let [original, copy] = [original, copy].map(InodeNumber);

@@ -27,7 +27,6 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
-use quorumfs_api::errors;
 use quorumfs_api::snapshots::SnapshotView;
 use quorumfs_proto::snapshot::Snapshot;
 use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, InodeNumber, Timestamp};
@@ -65,25 +64,7 @@ const FORMAT_2: &str = "application/x-tar; format=2";
 /// The bytes to escape when an extended attribute's name is used as a pax key.
 const IN_RECORD: &AsciiSet = &CONTROLS.add(b'=').add(b'%');
 
-/// Returns a snapshot as a stream for `quorumfs snapshot receive`, or for tar.
-///
-/// With `since` and `Accept: application/x-tar; format=2`, files are sent as deltas against their earlier
-/// versions, which tar cannot unpack.
-#[utoipa::path(
-    get,
-    path = "/snapshots/{name}/stream",
-    tag = "snapshots",
-    params(
-        ("name" = String, Path, description = "The name of the snapshot"),
-        ("since" = Option<String>, Query, description = "Send only the changes since this snapshot, which the receiver must have"),
-    ),
-    responses(
-        (status = 200, description = "The stream", body = Vec<u8>, content_type = "application/x-tar"),
-        errors::InvalidRequest,
-        errors::NoSuchSnapshot,
-        errors::NoQuorum,
-    )
-)]
+/// Serves `StreamSnapshot`.
 pub(crate) async fn send(caller: Caller, uri: Uri, headers: HeaderMap) -> Result<Response, ApiError> {
     let name = named_in(&uri)?;
     let since = since_in(&uri)?;

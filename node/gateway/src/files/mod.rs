@@ -36,7 +36,6 @@ pub(crate) mod zip_framing;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::http::Uri;
 use futures::future::BoxFuture;
 use quorumfs_api::files::StatusPublicBucket;
@@ -129,8 +128,6 @@ pub struct RestState {
     pub client: watch::Receiver<ClientHandle>,
     /// The status for `GET /status`; its `reason` is also the message of a 503.
     pub status: StatusSource,
-    /// Additional routes, which share this module's handling of errors and panics.
-    pub admin: Router,
     /// Returns why the latest purge cannot be finished, if this node knows.
     pub purge_obstacle: Arc<dyn Fn() -> Option<String> + Send + Sync>,
     /// Returns the facts for a backup of a directory after all committed changes, if this node can read them.

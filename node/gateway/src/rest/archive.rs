@@ -15,8 +15,7 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures::future::OptionFuture;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
-use quorumfs_api::errors;
-use quorumfs_api::files::NOTICE_HEADER;
+use quorumfs_api::files::{NOTICE_HEADER, Selection};
 use quorumfs_proto::permissions::LIST;
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
@@ -51,14 +50,6 @@ type SmallFile = (Attributes, Bytes);
 /// The size limit of a selection in a body. It fits 500 paths of the greatest length, fully encoded.
 pub(crate) const SELECTION_BYTES_MAX: usize = 6 << 20;
 
-/// The parameters of an archive.
-#[derive(serde::Deserialize, utoipa::ToSchema)]
-#[serde(deny_unknown_fields)]
-struct Selection {
-    /// The query of `GET`, such as `format=zip&only=a&only=b`.
-    query: String,
-}
-
 /// The parameters of a request.
 #[derive(Default)]
 pub(crate) struct Options {
@@ -86,51 +77,14 @@ enum Format {
     Zip,
 }
 
-/// Returns a directory, or some of its entries, as a tar or ZIP archive.
-///
-/// Paths in the archive begin with the name of the directory (`files` for the root). If a file is written in
-/// place while it is read, the connection is aborted. The same happens if a ZIP archive exceeds the node's
-/// memory for indexes, which suffices for at least 100,000 entries with paths of 250 bytes. ZIP archives are
-/// not compressed. If the token may not read some entries, the archive lacks them, and ends with a file that
-/// says so.
-#[utoipa::path(
-    get,
-    path = "/archive/{*path}",
-    tag = "files",
-    params(
-        ("path" = String, Path, description = "The directory; empty for the root"),
-        ("only" = Option<Vec<String>>, Query, description = "The entries to include, relative to the directory; all by default"),
-        ("format" = Option<String>, Query, pattern = "^(tar|zip)$", description = "`tar`, the default, or `zip`"),
-    ),
-    responses(
-        (status = 200, description = "The archive", content((Vec<u8> = "application/x-tar"), (Vec<u8> = "application/zip"))),
-        (status = 400, description = "A path or a parameter is invalid"),
-        (status = 404, description = "A path does not exist"),
-        (status = 409, description = "A parent component of a path is a symbolic link or a file"),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `GetArchive`.
 pub(crate) async fn archive(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
     let names = names_of(&uri)?;
     let options = options_in(uri.query().unwrap_or_default())?;
     archive_at(caller, names, options).await
 }
 
-/// Like `GET`, for a selection that is too long for a URL. It requires only read access.
-#[utoipa::path(
-    post,
-    path = "/archive/{*path}",
-    tag = "files",
-    params(("path" = String, Path, description = "The directory; empty for the root")),
-    request_body = Selection,
-    responses(
-        (status = 200, description = "The archive", content((Vec<u8> = "application/x-tar"), (Vec<u8> = "application/zip"))),
-        (status = 400, description = "A path or a parameter is invalid"),
-        (status = 404, description = "A path does not exist"),
-        (status = 409, description = "A parent component of a path is a symbolic link or a file"),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `ArchiveSelection`.
 pub(crate) async fn selection(caller: Caller, uri: Uri, body: ReceivedBody) -> Result<Response, ApiError> {
     if uri.query().is_some_and(|query| !query.is_empty()) {
         return Err(ErrorCode::InvalidParameter.because("POST takes its parameters in the body, as `query`"));

@@ -13,7 +13,6 @@ use axum::http::header::{
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
-use quorumfs_api::errors;
 use quorumfs_api::files::MODE_HEADER;
 use quorumfs_proto::object::Object;
 use quorumfs_proto::{Attributes, FsError, InodeNumber};
@@ -49,31 +48,7 @@ pub(crate) enum Description {
     Shared(InodeNumber),
 }
 
-/// Downloads a file, or a byte range of it.
-///
-/// All bytes belong to the version in the `ETag`; if that version cannot be read to the end, the connection
-/// is aborted. `/download/{path}` and `/upload/{path}` return the same response.
-#[utoipa::path(
-    method(get, head),
-    path = "/download/{*path}",
-    tag = "files",
-    params(
-        ("path" = String, Path, description = "The path: percent-encoded names, separated by slashes"),
-        ("Range" = Option<String>, Header, description = "A single byte range"),
-        ("If-None-Match" = Option<String>, Header, description = "ETags of the versions that the client has cached"),
-    ),
-    responses(
-        (status = 200, description = "The whole file", body = Vec<u8>, content_type = "application/octet-stream"),
-        (status = 206, description = "The requested range", body = Vec<u8>, content_type = "application/octet-stream"),
-        (status = 304, description = "The file has not changed"),
-        (status = 400, description = "The path or a header is invalid"),
-        errors::NoSuchPath,
-        (status = 409, description = "The path is not a regular file"),
-        (status = 412, description = "The file has a different version"),
-        (status = 416, description = "The range is outside the file"),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `Download`.
 pub(crate) async fn download(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let path = FilePath::from_url(crate::files::path_of(request.uri()))?;
     let (head, _) = request.into_parts();

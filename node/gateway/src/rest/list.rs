@@ -15,7 +15,6 @@ use axum::http::header::{CONTENT_TYPE, HeaderName, HeaderValue, LINK};
 use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use quorumfs_api::errors;
 use quorumfs_api::files::FileEntry;
 use quorumfs_api::time::rfc3339;
 use quorumfs_proto::permissions::LIST;
@@ -38,37 +37,7 @@ const NEXT_AFTER: HeaderName = HeaderName::from_static("x-next-after");
 /// The total number of entries on all pages; sent only for sorted listings.
 const TOTAL_COUNT: HeaderName = HeaderName::from_static("x-total-count");
 
-/// Lists files, in path order unless `sort` is given.
-///
-/// There is a next page if and only if the response has a `Link` header with `rel="next"`.
-#[utoipa::path(
-    get,
-    path = "/files",
-    tag = "files",
-    params(
-        ("prefix" = Option<String>, Query, description = "List only paths that start with this prefix"),
-        ("limit" = Option<u32>, Query, description = "The maximum number of entries per page; 1,000 by default", minimum = 1, maximum = 10_000),
-        ("after" = Option<String>, Query, description = "Only paths after this one"),
-        ("dir" = Option<String>, Query, description = "The directory to list, non-recursively; 404 if it does not exist"),
-        ("glob" = Option<String>, Query, description = "A glob pattern, such as `*.txt` or `**/test/*`. It is matched against file names or, if it contains a \
-         slash, against paths relative to the directory"),
-        ("ignore_case" = Option<bool>, Query, description = "Whether `glob` is case-insensitive; false by default"),
-        ("sort" = Option<String>, Query, description = "`name` (byte order), `natural` (ignores case, compares numbers by value), `size` or `mtime`; prefix with `-` for descending order. Directories come first. Requires `dir`"),
-        ("offset" = Option<u32>, Query, description = "The number of entries to skip; requires `sort`", maximum = 100_000),
-        ("recursive" = Option<bool>, Query, description = "Whether to list subdirectories; true by default"),
-        ("kind" = Option<String>, Query, description = "`all`, or a list of `file,directory,symlink,…`"),
-    ),
-    responses(
-        (status = 200, description = "A page of entries", body = Vec<FileEntry>, headers(
-            ("Link" = Option<String>, description = "URL of the next page"),
-            ("X-Next-After" = Option<String>, description = "Value of `after`, or of `offset`, for the next page"),
-            ("X-Total-Count" = Option<u64>, description = "Number of entries on all pages, if they are sorted"),
-        )),
-        (status = 400, description = "A parameter is invalid"),
-        (status = 404, description = "The directory does not exist"),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `ListFiles`.
 pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
     let parameters = ListParameters::from_query(uri.query().unwrap_or_default())?;
     let access = caller.access().await?;

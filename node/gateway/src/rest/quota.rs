@@ -3,7 +3,6 @@
 
 use axum::Json;
 use axum::http::{StatusCode, Uri};
-use quorumfs_api::errors;
 use quorumfs_api::files::{QuotaRequest, QuotaView};
 use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::{FsError, InodeNumber, Name, Operation};
@@ -43,22 +42,7 @@ async fn change(caller: Caller, uri: &Uri, limits: Option<QuotaLimits>) -> Resul
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Returns a directory's quota and usage.
-///
-/// An empty path selects the entire filesystem.
-#[utoipa::path(
-    get,
-    path = "/quota/{*path}",
-    tag = "files",
-    params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
-    responses(
-        (status = 200, description = "The quota", body = QuotaView),
-        (status = 400, description = "The path is invalid"),
-        (status = 404, description = "The path does not exist, or has no quota"),
-        (status = 409, description = "The path contains a symbolic link"),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `GetQuota`.
 pub(crate) async fn show(caller: Caller, uri: Uri) -> Result<Json<QuotaView>, ApiError> {
     let (access, path, inode) = find(caller, &uri).await?;
     let quota = access.quota(inode);
@@ -66,62 +50,18 @@ pub(crate) async fn show(caller: Caller, uri: Uri) -> Result<Json<QuotaView>, Ap
     Ok(Json(quota.into()))
 }
 
-/// Sets the quota of a directory tree.
-#[utoipa::path(
-    put,
-    path = "/quota/{*path}",
-    tag = "files",
-    params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
-    request_body = QuotaRequest,
-    responses(
-        (status = 204, description = "The quota was set"),
-        (status = 400, description = "The path or the body is invalid"),
-        errors::NoSuchPath,
-        (status = 409, description = "The path is not a directory, or contains a symbolic link"),
-        errors::NoQuorum,
-        (status = 507, description = "There are too many quotas"),
-    )
-)]
+/// Serves `SetQuota`.
 pub(crate) async fn set(caller: Caller, uri: Uri, body: ReceivedBody) -> Result<StatusCode, ApiError> {
     let QuotaRequest { bytes, inodes } = json_body(body, r#"{"bytes": 107374182400, "inodes": null}"#)?;
     change(caller, &uri, Some(QuotaLimits { bytes, inodes })).await
 }
 
-/// Removes the quota of a directory.
-#[utoipa::path(
-    delete,
-    path = "/quota/{*path}",
-    tag = "files",
-    params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
-    responses(
-        (status = 204, description = "The quota was removed"),
-        (status = 400, description = "The path is invalid"),
-        (status = 404, description = "The path does not exist, or has no quota"),
-        (status = 409, description = "The path is not a directory, or contains a symbolic link"),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `RemoveQuota`.
 pub(crate) async fn remove(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
     change(caller, &uri, None).await
 }
 
-/// Forgets that a directory has had mount tokens.
-///
-/// Renames and hard links may then cross its boundary, unless it has a quota. Later tokens do not see the
-/// existing snapshots.
-#[utoipa::path(
-    delete,
-    path = "/scopes/{*path}",
-    tag = "tokens",
-    params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
-    responses(
-        (status = 204, description = "The directory is an ordinary one again"),
-        (status = 400, description = "The path is invalid"),
-        (status = 404, description = "The path does not exist, or there is nothing to forget"),
-        (status = 409, description = "The directory still has mount tokens"),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `EndScope`.
 pub(crate) async fn end_scope(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
     let (access, path, inode) = find(caller, &uri).await?;
     let path = display_names(&path);

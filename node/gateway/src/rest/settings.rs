@@ -3,7 +3,6 @@
 
 use axum::Json;
 use axum::http::StatusCode;
-use quorumfs_api::errors;
 use quorumfs_api::settings::{ClusterSettingsChange, ClusterSettingsView};
 use quorumfs_proto::{Operation, Query};
 
@@ -11,33 +10,14 @@ use crate::files::access::Caller;
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body};
 
-/// Returns the settings of the cluster.
-#[utoipa::path(
-    get,
-    path = "/settings",
-    tag = "files",
-    responses(
-        (status = 200, description = "The settings", body = ClusterSettingsView),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `GetSettings`.
 pub(crate) async fn show(caller: Caller) -> Result<Json<ClusterSettingsView>, ApiError> {
     let access = caller.access().await?;
     let settings = access.query(Query::settings()).await?;
     Ok(Json(settings.into()))
 }
 
-/// Changes the given settings of the cluster atomically.
-#[utoipa::path(
-    put,
-    path = "/settings",
-    tag = "files",
-    request_body = ClusterSettingsChange,
-    responses(
-        (status = 204, description = "The settings were changed"),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `ChangeSettings`.
 pub(crate) async fn set(caller: Caller, body: ReceivedBody) -> Result<StatusCode, ApiError> {
     let change: ClusterSettingsChange = json_body(body, r#"{"eviction_s": 15}"#)?;
     let values = change.validate().map_err(|message| {

@@ -7,7 +7,6 @@ use axum::http::header::{
 };
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use quorumfs_api::errors;
 use quorumfs_api::files::{MODE_HEADER, MTIME_HEADER, StoredFile};
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::path_lock::PathUse;
@@ -26,39 +25,7 @@ const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 /// Marks a response that was replayed from the idempotency cache.
 const IDEMPOTENCY_REPLAYED: HeaderName = HeaderName::from_static("idempotency-replayed");
 
-/// Stores the body as a file.
-///
-/// The upload is atomic. Missing directories are created; an existing file is replaced.
-#[utoipa::path(
-    method(post, put),
-    path = "/upload/{*path}",
-    tag = "files",
-    params(
-        ("path" = String, Path, description = "The path: percent-encoded names, separated by slashes"),
-        ("If-None-Match" = Option<String>, Header, description = "`*`: store only if the path does not exist"),
-        ("If-Match" = Option<String>, Header, description = "ETags: store only if the file has one of them"),
-        ("X-QuorumFS-Mode" = Option<String>, Header, pattern = "^[0-3]?[0-7]{3}$", description = "The permissions of a new file, in octal"),
-        ("X-OC-Mtime" = Option<String>, Header, description = "The modification time, in Unix seconds"),
-        ("Idempotency-Key" = Option<String>, Header, description = "Repeating an upload with the same key on the same node replays the first response. Keys are lost when the \
-         node restarts; If-None-Match: * has no such limitation"),
-    ),
-    request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The content of the file"),
-    responses(
-        (status = 201, description = "The file is stored on a quorum", body = StoredFile, headers(
-            ("ETag" = String, description = "Entity tag of the content"),
-            ("Location" = String, description = "Path for downloads"),
-        )),
-        (status = 400, description = "The path or a header is invalid"),
-        (status = 409, description = "The path is not a regular file, or one of its parents is not a directory"),
-        (status = 412, description = "A precondition failed"),
-        (status = 413, description = "The body exceeds the maximum file size"),
-        (status = 415, description = "The body is a multipart form"),
-        (status = 422, description = "The key was used for a different upload"),
-        (status = 423, description = "The path is locked by a WebDAV client"),
-        errors::NoQuorum,
-        (status = 507, description = "The disks are full, or a quota is exceeded"),
-    )
-)]
+/// Serves `Upload`.
 pub(crate) async fn upload(caller: Caller, request: Request) -> Result<Response, ApiError> {
     let path = FilePath::from_url(crate::files::path_of(request.uri()))?;
     let guard = Guard::of(request.headers());
@@ -203,22 +170,7 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
 /// The maximum number of attempts when concurrent changes interfere.
 const DELETE_ATTEMPTS_MAX: usize = 8;
 
-/// Removes a file, a link or an empty directory.
-#[utoipa::path(
-    delete,
-    path = "/upload/{*path}",
-    tag = "files",
-    params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
-    responses(
-        (status = 204, description = "The entry was removed"),
-        (status = 400, description = "The path is invalid"),
-        errors::NoSuchPath,
-        (status = 409, description = "The directory is not empty, or the path contains a symbolic link"),
-        (status = 412, description = "A precondition failed"),
-        (status = 423, description = "The path is locked by a WebDAV client"),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `DeleteFile`.
 pub(crate) async fn delete(caller: Caller, request: Request) -> Result<StatusCode, ApiError> {
     let path = FilePath::from_url(crate::files::path_of(request.uri()))?;
     let guard = Guard::of(request.headers());

@@ -2,7 +2,6 @@
 //! `/status` lists the public buckets.
 
 use axum::http::{StatusCode, Uri};
-use quorumfs_api::errors;
 use quorumfs_proto::limits::PUBLIC_BUCKETS_MAX;
 use quorumfs_proto::{FsError, InodeNumber, Name, Operation};
 
@@ -41,23 +40,7 @@ async fn change(access: &Access, path: &FilePath, is_public: bool) -> Result<Sta
     })
 }
 
-/// Lets anybody read the objects of a directory over S3, by their keys.
-///
-/// The last name of the path is the name of the bucket. Listings, snapshots and unfinished uploads stay
-/// private.
-#[utoipa::path(
-    put,
-    path = "/public-buckets/{*path}",
-    tag = "files",
-    params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
-    responses(
-        (status = 204, description = "The bucket is public"),
-        (status = 400, description = "The path cannot be a bucket"),
-        errors::NoSuchPath,
-        (status = 409, description = "Another public bucket has the name, there are too many, or a public access block applies"),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `PublishBucket`.
 pub(crate) async fn publish(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
     let path = FilePath::from_url(path_of(&uri))?;
     let access = caller.access().await?;
@@ -94,19 +77,7 @@ async fn require_unblocked(access: &Access, path: &[Name]) -> Result<(), ApiErro
         .hint("to publish it anyway, first run `aws s3api delete-public-access-block --bucket BUCKET`"))
 }
 
-/// Makes a public bucket private, also if its directory has been moved.
-#[utoipa::path(
-    delete,
-    path = "/public-buckets/{*path}",
-    tag = "files",
-    params(("path" = String, Path, description = "The path with which it was made public")),
-    responses(
-        (status = 204, description = "The bucket is private"),
-        (status = 400, description = "The path is invalid"),
-        (status = 404, description = "The path is not public"),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `WithdrawBucket`.
 pub(crate) async fn withdraw(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
     let path = FilePath::from_url(path_of(&uri))?;
     change(&caller.access().await?, &path, false).await

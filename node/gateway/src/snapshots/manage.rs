@@ -12,7 +12,6 @@
 use axum::Json;
 use axum::http::{StatusCode, Uri};
 use jiff::tz::TimeZone;
-use quorumfs_api::errors;
 use quorumfs_api::snapshots::{
     CreatedSnapshot, DetailedSnapshot, NewSnapshot, NewSnapshotLock, NewSnapshotSettings, ScheduleView,
     SnapshotSettingsView, SnapshotsView,
@@ -27,16 +26,7 @@ use crate::files::access::Caller;
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body, json_body_or_none};
 
-/// Lists the snapshots, with their schedule and settings.
-#[utoipa::path(
-    get,
-    path = "/snapshots",
-    tag = "snapshots",
-    responses(
-        (status = 200, description = "The snapshots", body = SnapshotsView),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `ListSnapshots`.
 pub(crate) async fn list(caller: Caller) -> Result<Json<SnapshotsView>, ApiError> {
     let access = caller.access().await?;
     let all = access.query(Query::snapshots()).await?;
@@ -54,19 +44,7 @@ pub(crate) async fn list(caller: Caller) -> Result<Json<SnapshotsView>, ApiError
     }))
 }
 
-/// Creates a snapshot of the entire filesystem, including writes that mounts have deferred.
-#[utoipa::path(
-    post,
-    path = "/snapshots",
-    tag = "snapshots",
-    request_body = NewSnapshot,
-    responses(
-        (status = 201, description = "The snapshot was created", body = CreatedSnapshot),
-        errors::InvalidRequest,
-        (status = 409, description = "The name is taken, or the limit of 4,096 snapshots has been reached"),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `CreateSnapshot`.
 pub(crate) async fn create(
     caller: Caller,
     body: ReceivedBody,
@@ -103,38 +81,13 @@ pub(crate) async fn create(
     Ok((StatusCode::CREATED, Json(created)))
 }
 
-/// Returns one snapshot.
-#[utoipa::path(
-    get,
-    path = "/snapshots/{name}",
-    tag = "snapshots",
-    params(("name" = String, Path, description = "The name of the snapshot")),
-    responses(
-        (status = 200, description = "The snapshot", body = DetailedSnapshot),
-        errors::InvalidRequest,
-        errors::NoSuchSnapshot,
-        errors::NoQuorum,
-    )
-)]
+/// Serves `GetSnapshot`.
 pub(crate) async fn show(caller: Caller, uri: Uri) -> Result<Json<DetailedSnapshot>, ApiError> {
     let access = caller.access().await?;
     Ok(Json(access.detailed_snapshot(&named_in(&uri)?).await?))
 }
 
-/// Deletes a snapshot. Data that nothing else references is freed in the background.
-#[utoipa::path(
-    delete,
-    path = "/snapshots/{name}",
-    tag = "snapshots",
-    params(("name" = String, Path, description = "The name of the snapshot")),
-    responses(
-        (status = 204, description = "The snapshot was deleted"),
-        (status = 409, description = "The snapshot is locked"),
-        errors::InvalidRequest,
-        errors::NoSuchSnapshot,
-        errors::NoQuorum,
-    )
-)]
+/// Serves `DeleteSnapshot`.
 pub(crate) async fn delete(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
     let name = named_in(&uri)?;
     let access = caller.access().await?;
@@ -146,19 +99,7 @@ pub(crate) async fn delete(caller: Caller, uri: Uri) -> Result<StatusCode, ApiEr
     }
 }
 
-/// Sets the schedule of automatic snapshots. Automatic snapshots that it no longer retains are deleted within
-/// a minute.
-#[utoipa::path(
-    put,
-    path = "/snapshot-schedule",
-    tag = "snapshots",
-    request_body = ScheduleView,
-    responses(
-        (status = 204, description = "The schedule was set"),
-        errors::InvalidRequest,
-        errors::NoQuorum,
-    )
-)]
+/// Serves `SetSnapshotSchedule`.
 pub(crate) async fn set_schedule(caller: Caller, body: ReceivedBody) -> Result<StatusCode, ApiError> {
     let new: ScheduleView = json_body(body, r#"{"minutes": 60, "hours": 24, "days": 30}"#)?;
     if let Some(unknown) = new.time_zone.as_ref().filter(|name| TimeZone::get(name).is_err()) {
@@ -185,16 +126,7 @@ pub(crate) async fn set_schedule(caller: Caller, body: ReceivedBody) -> Result<S
     }
 }
 
-/// Returns the snapshot settings.
-#[utoipa::path(
-    get,
-    path = "/snapshot-settings",
-    tag = "snapshots",
-    responses(
-        (status = 200, description = "The settings", body = SnapshotSettingsView),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `GetSnapshotSettings`.
 pub(crate) async fn settings(caller: Caller) -> Result<Json<SnapshotSettingsView>, ApiError> {
     let access = caller.access().await?;
     Ok(Json(
@@ -202,18 +134,7 @@ pub(crate) async fn settings(caller: Caller) -> Result<Json<SnapshotSettingsView
     ))
 }
 
-/// Changes the snapshot settings.
-#[utoipa::path(
-    put,
-    path = "/snapshot-settings",
-    tag = "snapshots",
-    request_body = NewSnapshotSettings,
-    responses(
-        (status = 204, description = "The settings were changed"),
-        errors::InvalidRequest,
-        errors::NoQuorum,
-    )
-)]
+/// Serves `ChangeSnapshotSettings`.
 pub(crate) async fn set_settings(caller: Caller, body: ReceivedBody) -> Result<StatusCode, ApiError> {
     let new: NewSnapshotSettings = json_body(body, r#"{"lock_days": 7, "cap_percent": 20}"#)?;
     let access = caller.access().await?;
@@ -273,21 +194,7 @@ fn end_of(lock: &NewSnapshotLock, now: Timestamp) -> Result<Timestamp, ApiError>
     Ok(Timestamp::from_seconds(seconds))
 }
 
-/// Locks a snapshot, or extends its lock. Nobody can delete a locked snapshot or shorten its lock.
-#[utoipa::path(
-    put,
-    path = "/snapshots/{name}/lock",
-    tag = "snapshots",
-    params(("name" = String, Path, description = "The name of the snapshot")),
-    request_body = NewSnapshotLock,
-    responses(
-        (status = 200, description = "The snapshot is locked", body = DetailedSnapshot),
-        errors::NoSuchSnapshot,
-        (status = 409, description = "The snapshot is locked until a later time"),
-        errors::InvalidRequest,
-        errors::NoQuorum,
-    )
-)]
+/// Serves `LockSnapshot`.
 pub(crate) async fn lock(
     caller: Caller,
     uri: Uri,

@@ -11,28 +11,28 @@ pub(crate) mod versions;
 
 use std::sync::Arc;
 
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
+use quorumfs_api::endpoints;
 
 use crate::files::Service;
-use crate::openapi::with_empty_path;
+use crate::routes::Routes;
 
 pub use self::catalog::{hidden_snapshot, named_in as snapshot_named_in, no_snapshot};
 
-pub(super) fn routes() -> OpenApiRouter<Arc<Service>> {
-    OpenApiRouter::new()
-        .routes(routes!(manage::list, manage::create))
-        .routes(routes!(manage::show, manage::delete))
-        .routes(routes!(manage::set_schedule))
-        .routes(routes!(manage::lock))
-        .routes(routes!(manage::settings, manage::set_settings))
-        .routes(routes!(omissions::exclusions))
-        .routes(routes!(omissions::purge_progress))
-        .merge(with_empty_path(
-            routes!(omissions::exclude, omissions::include),
-            &["/"],
-        ))
-        .merge(with_empty_path(routes!(omissions::purge), &["/"]))
-        .merge(with_empty_path(routes!(versions::versions), &["/"]))
-        .merge(with_empty_path(routes!(restore::restore), &["/"]))
+pub(super) fn routes() -> Routes<Arc<Service>> {
+    Routes::default()
+        .serve(endpoints::ListSnapshots::ROUTE, manage::list)
+        .serve(endpoints::CreateSnapshot::ROUTE, manage::create)
+        .serve(endpoints::GetSnapshot::ROUTE, manage::show)
+        .serve(endpoints::DeleteSnapshot::ROUTE, manage::delete)
+        .serve(endpoints::SetSnapshotSchedule::ROUTE, manage::set_schedule)
+        .serve(endpoints::LockSnapshot::ROUTE, manage::lock)
+        .serve(endpoints::GetSnapshotSettings::ROUTE, manage::settings)
+        .serve(endpoints::ChangeSnapshotSettings::ROUTE, manage::set_settings)
+        .serve(endpoints::ListExclusions::ROUTE, omissions::exclusions)
+        .serve(endpoints::AddExclusion::ROUTE, omissions::exclude)
+        .serve(endpoints::RemoveExclusion::ROUTE, omissions::include)
+        .serve(endpoints::PurgePath::ROUTE, omissions::purge)
+        .serve(endpoints::GetPurgeProgress::ROUTE, omissions::purge_progress)
+        .serve(endpoints::ListVersions::ROUTE, versions::versions)
+        .serve(endpoints::RestorePath::ROUTE, restore::restore)
 }

@@ -3,7 +3,6 @@
 
 use axum::Json;
 use axum::http::{StatusCode, Uri};
-use quorumfs_api::errors;
 use quorumfs_api::snapshots::{ExclusionView, ExclusionsView, PurgeProgress, PurgeRequest, Purged};
 use quorumfs_api::time::rfc3339;
 use quorumfs_proto::omission::{OMISSIONS_MAX, OmitAction};
@@ -69,16 +68,7 @@ async fn change_exclusion(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Lists the directories that are excluded from snapshots.
-#[utoipa::path(
-    get,
-    path = "/snapshot-exclusions",
-    tag = "snapshots",
-    responses(
-        (status = 200, description = "The exclusions", body = ExclusionsView),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `ListExclusions`.
 pub(crate) async fn exclusions(caller: Caller) -> Result<Json<ExclusionsView>, ApiError> {
     let list = caller.access().await?.query(Query::omissions(None)).await?;
     let views = list.excluded.iter().map(|directory| ExclusionView {
@@ -91,59 +81,17 @@ pub(crate) async fn exclusions(caller: Caller) -> Result<Json<ExclusionsView>, A
     }))
 }
 
-/// Excludes a directory, which is empty in future snapshots and missing from their backups. Existing
-/// snapshots are not changed.
-#[utoipa::path(
-    put,
-    path = "/snapshot-exclusions/{*path}",
-    tag = "snapshots",
-    params(("path" = String, Path, description = "The directory")),
-    responses(
-        (status = 204, description = "The directory is excluded"),
-        (status = 400, description = "The path is invalid, or is the root"),
-        (status = 404, description = "The directory does not exist"),
-        (status = 409, description = "The path is not a directory, or there are too many exclusions"),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `AddExclusion`.
 pub(crate) async fn exclude(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
     change_exclusion(caller, uri, OmitAction::Exclude).await
 }
 
-/// Includes an excluded directory in future snapshots again.
-#[utoipa::path(
-    delete,
-    path = "/snapshot-exclusions/{*path}",
-    tag = "snapshots",
-    params(("path" = String, Path, description = "The directory")),
-    responses(
-        (status = 204, description = "The exclusion has ended"),
-        (status = 400, description = "The path is invalid, or is the root"),
-        (status = 404, description = "The directory does not exist, or has no exclusion of its own"),
-        (status = 409, description = "The path is not a directory"),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `RemoveExclusion`.
 pub(crate) async fn include(caller: Caller, uri: Uri) -> Result<StatusCode, ApiError> {
     change_exclusion(caller, uri, OmitAction::Include).await
 }
 
-/// Permanently removes a file or a directory tree from all snapshots. The live filesystem is not changed.
-#[utoipa::path(
-    post,
-    path = "/snapshot-purge/{*path}",
-    tag = "snapshots",
-    params(("path" = String, Path, description = "The file or directory, which may have been deleted")),
-    request_body = PurgeRequest,
-    responses(
-        (status = 200, description = "The result of the dry run", body = Purged),
-        (status = 202, description = "The path was removed, and its data is being freed", body = Purged),
-        errors::InvalidRequest,
-        (status = 404, description = "No snapshot contains the path"),
-        (status = 409, description = "A locked snapshot contains the path, or there are too many purges"),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `PurgePath`.
 pub(crate) async fn purge(
     caller: Caller,
     uri: Uri,
@@ -194,16 +142,7 @@ pub(crate) async fn purge(
     Ok((status, Json(purged)))
 }
 
-/// Reports whether the data of a purge is still being freed.
-#[utoipa::path(
-    get,
-    path = "/snapshot-purge",
-    tag = "snapshots",
-    responses(
-        (status = 200, description = "The state", body = PurgeProgress),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `GetPurgeProgress`.
 pub(crate) async fn purge_progress(caller: Caller) -> Result<Json<PurgeProgress>, ApiError> {
     let access = caller.access().await?;
     let list = access.query(Query::omissions(None)).await?;

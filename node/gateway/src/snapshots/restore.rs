@@ -8,7 +8,6 @@ mod survey;
 
 use axum::http::Uri;
 use axum::{Extension, Json};
-use quorumfs_api::errors;
 use quorumfs_api::files::StatusPublicBucket;
 use quorumfs_api::snapshots::{RestoreRequest, Restored, SnapshotView};
 use quorumfs_proto::path_lock::PathUse;
@@ -32,29 +31,7 @@ use crate::files::pairs::Pair;
 use crate::files::path::{FilePath, encode_path};
 use crate::files::{MountCertificate, Unprivileged};
 
-/// Restores a file or directory tree from a snapshot.
-///
-/// File data is shared with the snapshot, not copied. Before anything is replaced, a new snapshot is taken.
-/// `/copies` reports the progress. An administrator's restore to the original path also revives the mount
-/// tokens and the public access of deleted directories. No restore lifts a public access block, and a token
-/// with a fixed owner makes a copy with that user's permissions, which keeps the owner, mode and ACLs of
-/// existing entries.
-#[utoipa::path(
-    post,
-    path = "/restore/{*path}",
-    tag = "snapshots",
-    params(("path" = String, Path, description = "The file or directory, which may have been deleted; empty for the root")),
-    request_body = RestoreRequest,
-    responses(
-        (status = 200, description = "The result of the restore or dry run", body = Restored),
-        errors::InvalidRequest,
-        (status = 404, description = "No matching snapshot contains the path"),
-        (status = 409, description = "The destination conflicts with an existing entry, has uncommitted changes or a file that is in use, or a version must be specified"),
-        (status = 423, description = "The path is locked by a WebDAV client"),
-        errors::NoQuorum,
-        (status = 507, description = "There is no space, or a quota is exceeded"),
-    )
-)]
+/// Serves `RestorePath`.
 pub(crate) async fn restore(
     caller: Caller,
     unprivileged: Option<Extension<Unprivileged>>,

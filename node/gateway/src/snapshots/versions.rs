@@ -2,7 +2,6 @@
 
 use axum::Json;
 use axum::http::Uri;
-use quorumfs_api::errors;
 use quorumfs_api::snapshots::{VersionView, VersionsView};
 use quorumfs_proto::snapshot::Snapshot;
 use quorumfs_proto::{Attributes, FileKind, Name};
@@ -16,22 +15,7 @@ use crate::files::path::joined;
 use crate::files::walk::{Depth, WalkEntry};
 use crate::rest::list::file_entry;
 
-/// Lists the earlier versions of a file or directory, and the entries deleted from a directory.
-#[utoipa::path(
-    get,
-    path = "/versions/{*path}",
-    tag = "snapshots",
-    params(
-        ("path" = String, Path, description = "The file or directory, which may have been deleted; empty for the root"),
-        ("recursive" = Option<bool>, Query, description = "Whether to list the entries deleted from subdirectories too; false by default"),
-    ),
-    responses(
-        (status = 200, description = "The versions", body = VersionsView),
-        errors::InvalidRequest,
-        (status = 404, description = "The path exists neither now nor in any snapshot"),
-        errors::NoQuorum,
-    )
-)]
+/// Serves `ListVersions`.
 pub(crate) async fn versions(caller: Caller, uri: Uri) -> Result<Json<VersionsView>, ApiError> {
     let path = names_of(&uri)?;
     let depth = match uri.query() {

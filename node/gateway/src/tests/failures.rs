@@ -92,7 +92,6 @@ async fn without_a_client_the_reason_is_reported() {
     let router = router(RestState {
         timeouts: ClientTimeouts::default(),
         client,
-        admin: Router::new(),
         status: Arc::new(|| json!({ "writable": false, "reason": REASON })),
         purge_obstacle: Arc::new(|| None),
         backup_facts: Arc::new(|_| Box::pin(async { None })),

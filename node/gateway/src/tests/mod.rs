@@ -66,19 +66,21 @@ impl Reply {
 }
 
 /// Returns the routes, with the rights of an administrator for each request that has no others.
-fn authorized(gateway: &Gateway, admin: Router) -> Router {
-    gateway.rest(admin).layer(axum::middleware::map_request(
-        async |mut request: Request<Body>| {
-            request
-                .extensions_mut()
-                .get_or_insert_with(|| Rights::unchecked(&[]));
-            request
-        },
-    ))
+fn authorized(gateway: &Gateway) -> Router {
+    gateway
+        .rest(crate::routes::Routes::default())
+        .layer(axum::middleware::map_request(
+            async |mut request: Request<Body>| {
+                request
+                    .extensions_mut()
+                    .get_or_insert_with(|| Rights::unchecked(&[]));
+                request
+            },
+        ))
 }
 
 fn router(state: RestState) -> Router {
-    authorized(&Gateway::new(&state), state.admin)
+    authorized(&Gateway::new(&state))
 }
 
 fn serving(
@@ -97,7 +99,6 @@ fn rest_state(
     RestState {
         timeouts,
         client,
-        admin: Router::new(),
         status: Arc::new(|| json!({ "writable": true, "node": 1 })),
         purge_obstacle: Arc::new(|| None),
         backup_facts: Arc::new(|_| Box::pin(async { Some(BackupFacts::default()) })),

@@ -33,7 +33,7 @@ async fn patient_gateway() -> (Rest, Gateway) {
         PATIENT,
         Duration::from_secs(10),
     ));
-    rest.router = super::authorized(&gateway, Router::new());
+    rest.router = super::authorized(&gateway);
     (rest, gateway)
 }
 

@@ -8,7 +8,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::http::StatusCode;
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::identities::{
     AdoptRequest, AuthorityView, RevokedKey, RotationAction, RotationRequest, RotationView,
 };
@@ -21,7 +21,6 @@ use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_proto::Timestamp;
 use quorumfs_runtime::tls::Certificates;
 use quorumfs_runtime::tls::issue::certificate_of_key;
-use utoipa_axum::routes;
 
 use super::leader::confirmed_view;
 use super::{RequestBody, parts};
@@ -82,22 +81,13 @@ pub(super) fn view_of(context: &Context, tls: &Certificates, identities: &Identi
 }
 
 pub(super) fn routes() -> super::Routes {
-    super::Routes::new()
-        .routes(routes!(show, adopt))
-        .routes(routes!(rotate))
+    super::Routes::default()
+        .serve(endpoints::GetAuthority::ROUTE, show)
+        .serve(endpoints::AdoptAuthority::ROUTE, adopt)
+        .serve(endpoints::RotateAuthority::ROUTE, rotate)
 }
 
-/// Returns the state of the CA.
-#[utoipa::path(
-    get,
-    path = "/authority",
-    tag = "tokens",
-    responses(
-        (status = 200, description = "The state of the CA", body = AuthorityView),
-        (status = 409, description = "The cluster does not use TLS"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `GetAuthority`.
 async fn show(State(node): State<Arc<Node>>) -> Result<Json<AuthorityView>, ApiError> {
     let (context, tls) = with_tls(&node)?;
     Ok(view_of(
@@ -107,18 +97,7 @@ async fn show(State(node): State<Arc<Node>>) -> Result<Json<AuthorityView>, ApiE
     ))
 }
 
-/// Copies the key of the nodes' CA to every node, so that each can invite nodes and renew its certificate.
-#[utoipa::path(
-    put,
-    path = "/authority",
-    tag = "tokens",
-    request_body = AdoptRequest,
-    responses(
-        (status = 200, description = "The state of the CA", body = AuthorityView),
-        (status = 409, description = "The cluster does not use TLS, or its CA is being replaced"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `AdoptAuthority`.
 async fn adopt(
     State(node): State<Arc<Node>>,
     headers: HeaderMap,
@@ -156,18 +135,7 @@ async fn adopt(
     Ok(view_of(context, &tls, &identities))
 }
 
-/// Takes a step in the replacement of the CA. Every node holds the new CA's key.
-#[utoipa::path(
-    post,
-    path = "/authority/rotation",
-    tag = "tokens",
-    request_body = RotationRequest,
-    responses(
-        (status = 200, description = "The state of the CA", body = AuthorityView),
-        (status = 409, description = "The step is not possible now"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `RotateAuthority`.
 async fn rotate(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<AuthorityView>, ApiError> {
     let RotationRequest {
         action,

@@ -12,7 +12,7 @@ use quorumfs_api::backups::{
     BackupAuthority, BackupBegin, BackupContact, BackupFinish, BackupJobRequest, BackupJobView, NAME_RULE,
     NewBackupJob, is_job_name,
 };
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_metadata::backups::{JOBS_MAX, Job, JobChange, JobSettings};
 use quorumfs_metadata::{Credential, TokenId, TokenReach, TokenScope, View};
 use quorumfs_node_cluster::administration::AdminRequest;
@@ -21,7 +21,6 @@ use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_proto::{FsError, InodeNumber, Name, Sha256};
 use ring::hmac;
-use utoipa_axum::routes;
 
 use super::leader::{call_leader, confirmed_view, key_and_view};
 use super::provenance::{self, Creator};
@@ -75,46 +74,25 @@ async fn contact(parts: &Components, name: &str) -> Result<BackupContact, ApiErr
 }
 
 pub(super) fn routes() -> super::Routes {
-    super::Routes::new()
-        .routes(routes!(list, add))
-        .routes(routes!(show, remove))
-        .routes(routes!(begin))
-        .routes(routes!(finish))
-        .routes(routes!(verified))
-        .routes(routes!(authority))
+    super::Routes::default()
+        .serve(endpoints::ListBackupJobs::ROUTE, list)
+        .serve(endpoints::AddBackupJob::ROUTE, add)
+        .serve(endpoints::GetBackupJob::ROUTE, show)
+        .serve(endpoints::RemoveBackupJob::ROUTE, remove)
+        .serve(endpoints::BeginBackup::ROUTE, begin)
+        .serve(endpoints::FinishBackup::ROUTE, finish)
+        .serve(endpoints::RecordBackupVerification::ROUTE, verified)
+        .serve(endpoints::GetBackupAuthority::ROUTE, authority)
 }
 
-/// Returns the backup jobs.
-#[utoipa::path(
-    get,
-    path = "/backups",
-    tag = "snapshots",
-    responses(
-        (status = 200, description = "The jobs, sorted by name", body = Vec<BackupJobView>),
-        errors::NoLeader,
-    )
-)]
+/// Serves `ListBackupJobs`.
 async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<BackupJobView>>, ApiError> {
     let parts = parts(&node)?;
     confirmed_view(parts).await?;
     Ok(Json(parts.backup_jobs()))
 }
 
-/// Adds a backup job.
-///
-/// Its token reads the snapshots of its directory, and begins and finishes the job's runs.
-#[utoipa::path(
-    post,
-    path = "/backups",
-    tag = "snapshots",
-    request_body = BackupJobRequest,
-    responses(
-        (status = 201, description = "The job was added", body = NewBackupJob),
-        errors::NoSuchPath,
-        (status = 409, description = "The name is taken, or there are too many jobs"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `AddBackupJob`.
 async fn add(
     State(node): State<Arc<Node>>,
     creator: Creator,
@@ -170,22 +148,7 @@ async fn add(
     Ok((StatusCode::CREATED, Json(added)))
 }
 
-/// Returns a backup job, with the cluster's current addresses and CAs.
-#[utoipa::path(
-    get,
-    path = "/backups/{name}",
-    tag = "snapshots",
-    params(
-        ("name" = String, Path, description = "The name of the job"),
-        ("mount" = Option<bool>, Query, description = "Fail unless the job may mount its directory"),
-    ),
-    responses(
-        (status = 200, description = "The job", body = BackupContact),
-        (status = 404, description = "There is no such job"),
-        (status = 409, description = "The job may not mount"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `GetBackupJob`.
 async fn show(
     State(node): State<Arc<Node>>,
     Path(name): Path<String>,
@@ -197,38 +160,14 @@ async fn show(
     contact(parts(&node)?, &name).await.map(Json)
 }
 
-/// Removes a backup job, with its token and its snapshots.
-#[utoipa::path(
-    delete,
-    path = "/backups/{name}",
-    tag = "snapshots",
-    params(("name" = String, Path, description = "The name of the job")),
-    responses(
-        (status = 204, description = "The job was removed"),
-        (status = 404, description = "There is no such job"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `RemoveBackupJob`.
 async fn remove(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
     let (id, _) = current_job(&node, &name).await?;
     change(&node, id, JobChange::Remove).await??;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Begins a run of a backup job with a new pending snapshot, and abandons any earlier run.
-#[utoipa::path(
-    post,
-    path = "/backups/{name}/begin",
-    tag = "snapshots",
-    params(("name" = String, Path, description = "The name of the job")),
-    request_body = BackupBegin,
-    responses(
-        (status = 200, description = "The job, with its pending snapshot", body = BackupJobView),
-        (status = 404, description = "There is no such job, or its directory is missing"),
-        (status = 409, description = "There are too many snapshots, or the job may not mount"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `BeginBackup`.
 async fn begin(
     State(node): State<Arc<Node>>,
     Path(name): Path<String>,
@@ -299,20 +238,7 @@ async fn allow_mount(node: &Node, id: TokenId, job: &Job) -> Result<(), ApiError
     }
 }
 
-/// Reports the result of a run, or an error that has prevented one.
-#[utoipa::path(
-    post,
-    path = "/backups/{name}/finish",
-    tag = "snapshots",
-    params(("name" = String, Path, description = "The name of the job")),
-    request_body = BackupFinish,
-    responses(
-        (status = 204, description = "The result was recorded"),
-        (status = 404, description = "There is no such job"),
-        (status = 409, description = "Another run has begun since"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `FinishBackup`.
 async fn finish(
     State(node): State<Arc<Node>>,
     Path(name): Path<String>,
@@ -336,18 +262,7 @@ async fn finish(
     record(&node, &name, report).await
 }
 
-/// Reports that a verification has found the backup intact.
-#[utoipa::path(
-    post,
-    path = "/backups/{name}/verification",
-    tag = "snapshots",
-    params(("name" = String, Path, description = "The name of the job")),
-    responses(
-        (status = 204, description = "The time was recorded"),
-        (status = 404, description = "There is no such job"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `RecordBackupVerification`.
 async fn verified(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
     record(&node, &name, JobChange::Verified).await
 }
@@ -364,25 +279,7 @@ async fn record(node: &Node, name: &str, report: JobChange) -> Result<StatusCode
     }
 }
 
-/// Returns the cluster's CAs to a backup machine or worker that cannot verify the node, and so must not send
-/// its token.
-///
-/// The key of the MAC is the SHA-256 of the last run's `contact_secret` or, before the first run, of the
-/// token's last part. A worker sets its key with `/contact-key`.
-#[utoipa::path(
-    get,
-    path = "/backup-authority/{id}/{nonce}",
-    tag = "snapshots",
-    params(
-        ("id" = String, Path, description = "The ID of the machine's token, in hexadecimal"),
-        ("nonce" = String, Path, description = "Random letters and digits, which prevent a replay"),
-    ),
-    responses(
-        (status = 200, description = "The certificates", body = BackupAuthority),
-        (status = 404, description = "The token has no contact key, the nonce is invalid, or the cluster does not use TLS"),
-        errors::Starting,
-    )
-)]
+/// Serves `GetBackupAuthority`.
 async fn authority(
     State(node): State<Arc<Node>>,
     Path((id, nonce)): Path<(String, String)>,

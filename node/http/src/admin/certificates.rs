@@ -9,7 +9,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::identities::{
     AuthorityView, CertificateRequest, CertificateView, NewCertificate, RevokeRequest,
 };
@@ -22,7 +22,6 @@ use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_proto::{NodeId, Timestamp};
 use quorumfs_runtime::tls::issue::Subject;
 use quorumfs_runtime::tls::{Certificates, Fingerprint, certificates_in, fingerprint};
-use utoipa_axum::routes;
 
 use super::authority::{invalid, not_changed, view_of, with_tls};
 use super::leader::confirmed_view;
@@ -33,24 +32,13 @@ use quorumfs_node_shared::identities::{certificates, keeper, store, theft};
 use quorumfs_node_shared::node::{Components, Node};
 
 pub(super) fn routes() -> super::Routes {
-    super::Routes::new()
-        .routes(routes!(list, issue))
-        .routes(routes!(revoke))
+    super::Routes::default()
+        .serve(endpoints::ListCertificates::ROUTE, list)
+        .serve(endpoints::IssueCertificate::ROUTE, issue)
+        .serve(endpoints::RevokeCertificate::ROUTE, revoke)
 }
 
-/// Returns the members' keys, the certificates that the cluster has issued or accepted, and the revoked keys.
-///
-/// A certificate that was signed outside the cluster is listed from its first use on.
-#[utoipa::path(
-    get,
-    path = "/certificates",
-    tag = "tokens",
-    responses(
-        (status = 200, description = "The certificates. A key is repeated for each credential that has renewed it", body = Vec<CertificateView>),
-        (status = 409, description = "The cluster does not use TLS"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `ListCertificates`.
 async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<CertificateView>>, ApiError> {
     with_tls(&node)?;
     listed(parts(&node)?).await.map(Json)
@@ -111,19 +99,7 @@ fn name_of(context: &Context, node: NodeId) -> String {
     member.map_or_else(|| format!("node {}", node.slot), host_of)
 }
 
-/// Issues and records a certificate. During a rotation, a client gets one from the new CA as soon as all
-/// nodes trust that.
-#[utoipa::path(
-    post,
-    path = "/certificates",
-    tag = "tokens",
-    request_body = CertificateRequest,
-    responses(
-        (status = 200, description = "The certificate", body = NewCertificate),
-        (status = 409, description = "The cluster does not hold the key of its CA, or the holder's key is revoked"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `IssueCertificate`.
 async fn issue(
     State(node): State<Arc<Node>>,
     Creator(provenance): Creator,
@@ -207,21 +183,7 @@ fn signer<'a>(
     )
 }
 
-/// Revokes a key. Within seconds, the nodes reject all its certificates, also on open connections.
-///
-/// A member whose key is revoked counts as down, and rotations leave it out.
-#[utoipa::path(
-    post,
-    path = "/certificates/revoke",
-    tag = "tokens",
-    request_body = RevokeRequest,
-    responses(
-        (status = 200, description = "The state of the CA", body = AuthorityView),
-        (status = 404, description = "No certificate has this key"),
-        (status = 409, description = "This node uses the key, or a member that the quorum needs"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `RevokeCertificate`.
 async fn revoke(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<AuthorityView>, ApiError> {
     let RevokeRequest {
         certificate,

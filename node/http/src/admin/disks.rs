@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::nodes::{DiskRequest, LocalDisk, LocalDisks};
-use utoipa_axum::routes;
 
 use super::{RequestBody, parts};
 use quorumfs_node_cluster::config::disk_path;
@@ -17,23 +16,14 @@ use quorumfs_node_shared::node::Node;
 use quorumfs_node_storage::DiskError;
 
 pub(super) fn routes() -> super::Routes {
-    super::Routes::new()
-        .routes(routes!(list))
-        .routes(routes!(add))
-        .routes(routes!(drain))
-        .routes(routes!(forget))
+    super::Routes::default()
+        .serve(endpoints::ListDisks::ROUTE, list)
+        .serve(endpoints::AddDisk::ROUTE, add)
+        .serve(endpoints::DrainDisk::ROUTE, drain)
+        .serve(endpoints::ForgetDisk::ROUTE, forget)
 }
 
-/// Lists the disks of this node.
-#[utoipa::path(
-    get,
-    path = "/disks",
-    tag = "node",
-    responses(
-        (status = 200, description = "The disks", body = LocalDisks),
-        errors::Starting,
-    )
-)]
+/// Serves `ListDisks`.
 async fn list(State(node): State<Arc<Node>>) -> Result<Json<LocalDisks>, ApiError> {
     let disks = parts(&node)?
         .context
@@ -57,20 +47,7 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<LocalDisks>, ApiErro
     }))
 }
 
-/// Adds a disk to this node.
-///
-/// For a known disk, this reopens it after a failure, initializes its replacement, or cancels its drain.
-#[utoipa::path(
-    post,
-    path = "/disks/add",
-    tag = "node",
-    request_body = DiskRequest,
-    responses(
-        (status = 200, description = "The disk is active", body = LocalDisks),
-        (status = 409, description = "The directory cannot be used"),
-        errors::Starting,
-    )
-)]
+/// Serves `AddDisk`.
 async fn add(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<LocalDisks>, ApiError> {
     let (path, force) = decode(body)?;
     parts(&node)?
@@ -81,38 +58,14 @@ async fn add(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<Lo
     list(State(node)).await
 }
 
-/// Starts to move the chunks of a disk to this node's other disks.
-#[utoipa::path(
-    post,
-    path = "/disks/drain",
-    tag = "node",
-    request_body = DiskRequest,
-    responses(
-        (status = 200, description = "The drain has begun", body = LocalDisks),
-        (status = 404, description = "The node has no such disk"),
-        (status = 409, description = "The chunks do not fit, or the disk is not in service"),
-        errors::Starting,
-    )
-)]
+/// Serves `DrainDisk`.
 async fn drain(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<LocalDisks>, ApiError> {
     let (path, _) = decode(body)?;
     parts(&node)?.disk_manager.drain(path).await.map_err(rejection)?;
     list(State(node)).await
 }
 
-/// Stops using a disk, and leaves its files unchanged.
-#[utoipa::path(
-    post,
-    path = "/disks/forget",
-    tag = "node",
-    request_body = DiskRequest,
-    responses(
-        (status = 200, description = "The disk is forgotten", body = LocalDisks),
-        (status = 404, description = "The node has no such disk"),
-        (status = 409, description = "The disk is in service and not drained"),
-        errors::Starting,
-    )
-)]
+/// Serves `ForgetDisk`.
 async fn forget(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<LocalDisks>, ApiError> {
     let (path, force) = decode(body)?;
     parts(&node)?

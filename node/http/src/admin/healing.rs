@@ -6,13 +6,12 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::healing::{
     AuditReport, FileResult, RecoveryStatus, RepairStatus, SyncReport, VerifyRequest,
 };
 use quorumfs_metadata::Failure;
 use quorumfs_proto::{FsError, Name};
-use utoipa_axum::routes;
 
 use super::leader::call_leader;
 use super::{RequestBody, blocking, parts};
@@ -26,24 +25,16 @@ use quorumfs_node_shared::node::Node;
 const PATH_BYTES_MAX: usize = 4096;
 
 pub(super) fn routes() -> super::Routes {
-    super::Routes::new()
-        .routes(routes!(recovery_status))
-        .routes(routes!(sync))
-        .routes(routes!(repair_status))
-        .routes(routes!(verify))
-        .routes(routes!(audit, begin_audit))
+    super::Routes::default()
+        .serve(endpoints::GetRecoveryStatus::ROUTE, recovery_status)
+        .serve(endpoints::BeginRecovery::ROUTE, sync)
+        .serve(endpoints::GetRepairStatus::ROUTE, repair_status)
+        .serve(endpoints::VerifyFile::ROUTE, verify)
+        .serve(endpoints::GetAudit::ROUTE, audit)
+        .serve(endpoints::BeginAudit::ROUTE, begin_audit)
 }
 
-/// Returns the progress and the results of the scrub on this node.
-#[utoipa::path(
-    get,
-    path = "/repair/status",
-    tag = "healing",
-    responses(
-        (status = 200, description = "Progress and results of the scrub", body = RepairStatus),
-        errors::Starting,
-    )
-)]
+/// Serves `GetRepairStatus`.
 async fn repair_status(State(node): State<Arc<Node>>) -> Result<Json<RepairStatus>, ApiError> {
     let parts = parts(&node)?;
     let repair = Arc::clone(&parts.repair);
@@ -51,51 +42,18 @@ async fn repair_status(State(node): State<Arc<Node>>) -> Result<Json<RepairStatu
     blocking(move || repair.status(lost)).await.map(Json)
 }
 
-/// Returns the result of the last audit, which compared this node's metadata with its peers'.
-#[utoipa::path(
-    get,
-    path = "/repair/audit",
-    tag = "healing",
-    responses(
-        (status = 200, description = "The last audit; null if none has run", body = Option<AuditReport>),
-        errors::Starting,
-    )
-)]
+/// Serves `GetAudit`.
 async fn audit(State(node): State<Arc<Node>>) -> Result<Json<Option<AuditReport>>, ApiError> {
     Ok(Json(parts(&node)?.auditor.report()))
 }
 
-/// Starts an audit, which compares the metadata of all nodes.
-///
-/// A node whose metadata differs from the majority's rebuilds it from its peers.
-#[utoipa::path(
-    post,
-    path = "/repair/audit",
-    tag = "healing",
-    responses(
-        (status = 202, description = "The audit has started; GET returns its result"),
-        (status = 503, description = "There is no leader"),
-    )
-)]
+/// Serves `BeginAudit`.
 async fn begin_audit(State(node): State<Arc<Node>>) -> Result<StatusCode, ApiError> {
     call_leader(&node, AdminRequest::BeginAudit).await??;
     Ok(StatusCode::ACCEPTED)
 }
 
-/// Verifies a file: every node reads its replicas from disk, and corrupt replicas are repaired.
-#[utoipa::path(
-    post,
-    path = "/repair/verify",
-    tag = "healing",
-    request_body = VerifyRequest,
-    responses(
-        (status = 200, description = "The result of each node for each chunk, and the repairs", body = FileResult),
-        (status = 400, description = "The body or the path is invalid"),
-        (status = 404, description = "The file does not exist"),
-        (status = 409, description = "The path is not a regular file"),
-        (status = 503, description = "The node is still starting, or cannot read the metadata"),
-    )
-)]
+/// Serves `VerifyFile`.
 async fn verify(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<FileResult>, ApiError> {
     let request: VerifyRequest = json_body(body, r#"{"file_path": "docs/letter.txt"}"#)?;
     let path = names(&request.file_path)?;
@@ -134,32 +92,12 @@ fn names(path: &str) -> Result<Vec<Name>, ApiError> {
         .collect()
 }
 
-/// Returns how much data this node is missing, and the progress of its recovery.
-///
-/// The result includes every change that was applied before the request.
-#[utoipa::path(
-    get,
-    path = "/recovery/status",
-    tag = "healing",
-    responses(
-        (status = 200, description = "The amounts of stored and missing data", body = RecoveryStatus),
-        errors::Starting,
-    )
-)]
+/// Serves `GetRecoveryStatus`.
 async fn recovery_status(State(node): State<Arc<Node>>) -> Result<Json<RecoveryStatus>, ApiError> {
     Ok(Json(parts(&node)?.recovery.status_now().await))
 }
 
-/// Starts a recovery pass over all referenced chunks, unless one is already running.
-#[utoipa::path(
-    post,
-    path = "/recovery/sync",
-    tag = "healing",
-    responses(
-        (status = 202, description = "A pass has started, or was already running", body = SyncReport),
-        errors::Starting,
-    )
-)]
+/// Serves `BeginRecovery`.
 async fn sync(State(node): State<Arc<Node>>) -> Result<(StatusCode, Json<SyncReport>), ApiError> {
     Ok((StatusCode::ACCEPTED, Json(parts(&node)?.recovery.sync())))
 }

@@ -8,17 +8,15 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{DefaultBodyLimit, Path, Request, State};
+use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use axum::http::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::healing::{Deleted, Replicated};
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{ChunkId, SessionId, Sha256};
-use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouterExt as _};
-use utoipa_axum::routes;
 
 use super::{RequestBody, parts};
 use quorumfs_consensus::transport::ClusterSecret;
@@ -30,10 +28,14 @@ use quorumfs_node_shared::node::Node;
 /// Header with the SHA-256 of the body, in hexadecimal.
 const SHA256_HEADER: &str = "x-content-sha256";
 
-pub(super) fn routes(secret: Option<ClusterSecret>) -> OpenApiRouter<Arc<Node>> {
-    OpenApiRouter::new()
-        .routes(routes!(replicate).layer(DefaultBodyLimit::max(CHUNK_BYTES_MAX as usize)))
-        .routes(routes!(delete_content))
+pub(super) fn routes(secret: Option<ClusterSecret>) -> super::Routes {
+    super::Routes::default()
+        .serve_up_to(
+            endpoints::ReplicateChunk::ROUTE,
+            replicate,
+            CHUNK_BYTES_MAX as usize,
+        )
+        .serve(endpoints::DeleteChunk::ROUTE, delete_content)
         .layer(from_fn_with_state(Arc::new(secret), require_secret))
 }
 
@@ -59,29 +61,7 @@ async fn require_secret(
     }
 }
 
-/// Stores a replica of a referenced chunk, if this node lacks it.
-#[utoipa::path(
-    post,
-    path = "/replicate/{name}",
-    tag = "internal",
-    params(
-        ("name" = String, Path, description = "The chunk ID, as reported by /repair/verify"),
-        ("x-content-sha256" = String, Header, description = "SHA-256 of the body, in hexadecimal"),
-    ),
-    request_body(content = Vec<u8>, content_type = "application/octet-stream"),
-    responses(
-        (status = 200, description = "The node already has the chunk", body = Replicated),
-        (status = 201, description = "The chunk is stored", body = Replicated),
-        (status = 400, description = "The name is invalid, or the digest differs"),
-        (status = 401, description = "The secret is missing"),
-        (status = 403, description = "The secret is wrong, or the node has none"),
-        (status = 404, description = "No file refers to the chunk"),
-        (status = 409, description = "The data does not match the chunk's metadata"),
-        (status = 413, description = "The body is larger than a chunk"),
-        errors::Starting,
-        (status = 507, description = "The disk is full"),
-    )
-)]
+/// Serves `ReplicateChunk`.
 pub(super) async fn replicate(
     State(node): State<Arc<Node>>,
     Path(name): Path<String>,
@@ -117,22 +97,7 @@ pub(super) async fn replicate(
     Ok((status, Json(Replicated { chunk, bytes, stored })))
 }
 
-/// Deletes this node's replica of a chunk that no file references or ever will.
-#[utoipa::path(
-    post,
-    path = "/delete-content/{name}",
-    tag = "internal",
-    params(("name" = String, Path, description = "The chunk ID, as reported by /repair/verify")),
-    responses(
-        (status = 200, description = "The replica was deleted", body = Deleted),
-        (status = 400, description = "The name is invalid"),
-        (status = 401, description = "The secret is missing"),
-        (status = 403, description = "The secret is wrong, or the node has none"),
-        (status = 404, description = "This node has no replica"),
-        (status = 409, description = "The chunk is referenced, or may still become referenced"),
-        errors::Starting,
-    )
-)]
+/// Serves `DeleteChunk`.
 async fn delete_content(
     State(node): State<Arc<Node>>,
     Path(name): Path<String>,

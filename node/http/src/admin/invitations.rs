@@ -10,7 +10,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use quorumfs_api::access::{Scope, TokenRequest};
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::identities::{InvitationRequest, InvitationView, InvitedNode, NewInvitation};
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::TokenId;
@@ -24,7 +24,6 @@ use quorumfs_proto::Sha256;
 use quorumfs_proto::name::is_plain;
 use quorumfs_proto::token_role::TokenRole;
 use quorumfs_runtime::invitation::{Invitation, UserInvitation};
-use utoipa_axum::routes;
 
 use super::authority::{invalid, not_changed, with_tls};
 use super::leader::confirmed_view;
@@ -69,21 +68,13 @@ fn view_of(context: &Context, id: TokenId, record: &InvitationRecord) -> Result<
 }
 
 pub(super) fn routes() -> super::Routes {
-    super::Routes::new()
-        .routes(routes!(list, create))
-        .routes(routes!(revoke))
+    super::Routes::default()
+        .serve(endpoints::ListInvitations::ROUTE, list)
+        .serve(endpoints::CreateInvitation::ROUTE, create)
+        .serve(endpoints::RevokeInvitation::ROUTE, revoke)
 }
 
-/// Returns the invitations. Each is listed until a week after its expiry.
-#[utoipa::path(
-    get,
-    path = "/invitations",
-    tag = "tokens",
-    responses(
-        (status = 200, description = "The invitations, oldest first and without their secrets", body = Vec<InvitationView>),
-        errors::NoLeader,
-    )
-)]
+/// Serves `ListInvitations`.
 async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<InvitationView>>, ApiError> {
     let parts = parts(&node)?;
     let mut all = Vec::from_iter(store::read(&parts.context, &confirmed_view(parts).await?).invitations);
@@ -95,19 +86,7 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<InvitationView>>
     ))
 }
 
-/// Invites a node, a client or a worker.
-#[utoipa::path(
-    post,
-    path = "/invitations",
-    tag = "tokens",
-    request_body = InvitationRequest,
-    responses(
-        (status = 201, description = "The invitation", body = NewInvitation),
-        (status = 404, description = "The directory or the user does not exist"),
-        (status = 409, description = "The cluster lacks TLS or the key of its CA, the node is a member, or a limit is reached"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `CreateInvitation`.
 async fn create(
     State(node): State<Arc<Node>>,
     Extension(urls): Extension<Urls>,
@@ -267,19 +246,7 @@ fn seat_of(context: &Context, guest: InvitedNode) -> Result<Seat, ApiError> {
     }
 }
 
-/// Revokes an invitation, and the token or the key with which it was redeemed.
-#[utoipa::path(
-    delete,
-    path = "/invitations/{id}",
-    tag = "tokens",
-    params(("id" = String, Path, description = "The invitation's ID, in hexadecimal")),
-    responses(
-        (status = 204, description = "The invitation was revoked"),
-        (status = 404, description = "There is no such invitation"),
-        (status = 409, description = "The invited node is a member"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `RevokeInvitation`.
 async fn revoke(State(node): State<Arc<Node>>, Path(text): Path<String>) -> Result<StatusCode, ApiError> {
     let parts = parts(&node)?;
     let mut known = store::read(&parts.context, &confirmed_view(parts).await?).invitations;

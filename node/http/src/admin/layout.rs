@@ -8,14 +8,13 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::membership::{
     LayoutMember, LayoutView, MaintenanceRequest, RebuildAfterRequest, SetMemberRequest,
 };
 use quorumfs_api::metrics::{HardwareReport, RebalanceFigures};
 use quorumfs_planner::balance::newcomer_holds_everything;
 use quorumfs_proto::layout::{GROUP_COUNT, LayoutTable, Participation};
-use utoipa_axum::routes;
 
 use super::leader::call_leader;
 use super::{RequestBody, parts};
@@ -28,41 +27,21 @@ use quorumfs_node_shared::node::{Components, Node};
 use quorumfs_node_status::members::disk_summary;
 
 pub(super) fn routes() -> super::Routes {
-    super::Routes::new()
-        .routes(routes!(show))
-        .routes(routes!(set_rebuild_after))
-        .routes(routes!(set_maintenance))
-        .routes(routes!(set_member))
+    super::Routes::default()
+        .serve(endpoints::GetLayout::ROUTE, show)
+        .serve(endpoints::SetRebuildAfter::ROUTE, set_rebuild_after)
+        .serve(endpoints::SetMaintenance::ROUTE, set_maintenance)
+        .serve(endpoints::ChangeMember::ROUTE, set_member)
 }
 
-/// Returns the members' zones, weights and shares of the data, and the progress of a rebalance.
-#[utoipa::path(
-    get,
-    path = "/layout",
-    tag = "membership",
-    responses(
-        (status = 200, description = "The layout as this node knows it", body = LayoutView),
-        errors::Starting,
-    )
-)]
+/// Serves `GetLayout`.
 async fn show(State(node): State<Arc<Node>>) -> Result<Json<LayoutView>, ApiError> {
     let parts = parts(&node)?;
     parts.rebalancer.refresh().await;
     Ok(Json(layout_view(parts)))
 }
 
-/// Sets how long a member may be silent before its data is rebuilt on the others.
-#[utoipa::path(
-    post,
-    path = "/layout/rebuild-after",
-    tag = "membership",
-    request_body = RebuildAfterRequest,
-    responses(
-        (status = 200, description = "The time was set", body = LayoutView),
-        (status = 409, description = "The cluster has no layout table"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `SetRebuildAfter`.
 async fn set_rebuild_after(
     State(node): State<Arc<Node>>,
     body: RequestBody,
@@ -72,18 +51,7 @@ async fn set_rebuild_after(
     forward(node, AdminRequest::SetRebuildAfter(seconds)).await
 }
 
-/// Begins or ends the maintenance of a member, during which its absence causes no rebuild.
-#[utoipa::path(
-    post,
-    path = "/membership/maintenance",
-    tag = "membership",
-    request_body = MaintenanceRequest,
-    responses(
-        (status = 200, description = "The maintenance has begun or ended", body = LayoutView),
-        (status = 409, description = "There is no such member, or no layout table"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `SetMaintenance`.
 async fn set_maintenance(
     State(node): State<Arc<Node>>,
     body: RequestBody,
@@ -93,20 +61,7 @@ async fn set_maintenance(
     forward(node, AdminRequest::SetMaintenance { slot, seconds }).await
 }
 
-/// Changes the zone or the weight of a member.
-///
-/// Data is then rebalanced in the background.
-#[utoipa::path(
-    post,
-    path = "/membership/set",
-    tag = "membership",
-    request_body = SetMemberRequest,
-    responses(
-        (status = 200, description = "The member was changed", body = LayoutView),
-        (status = 409, description = "The change is not allowed"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `ChangeMember`.
 async fn set_member(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<LayoutView>, ApiError> {
     let SetMemberRequest {
         slot,

@@ -12,53 +12,30 @@ use axum::Json;
 use axum::extract::{Path, State};
 use futures::future::join_all;
 use quorumfs_api::access::{MountState, MountView};
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::machines::{FenceReport, MachineView, is_same_host, select};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_shared::node::Node;
 use quorumfs_proto::{FsError, Machine};
-use utoipa_axum::routes;
 
 use self::listing::Inventory;
 use super::leader::call_leader;
 use super::mounts;
 
 pub(super) fn routes() -> super::Routes {
-    super::Routes::new()
-        .routes(routes!(list))
-        .routes(routes!(fence, unfence))
+    super::Routes::default()
+        .serve(endpoints::ListMachines::ROUTE, list)
+        .serve(endpoints::FenceMachine::ROUTE, fence)
+        .serve(endpoints::UnfenceMachine::ROUTE, unfence)
 }
 
-/// Returns the machines, each with its names, roles and credentials.
-#[utoipa::path(
-    get,
-    path = "/machines",
-    tag = "mounts",
-    responses(
-        (status = 200, description = "The machines, ordered by name", body = Vec<MachineView>),
-        errors::NoLeader,
-    )
-)]
+/// Serves `ListMachines`.
 async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<MachineView>>, ApiError> {
     Ok(Json(Inventory::read(&node).await?.machines()))
 }
 
-/// Fences all mounts and volumes of a machine, and lets it start no others until the fence is ended.
-///
-/// The machine need not be running. Changes that its mounts do not commit within four seconds are lost.
-#[utoipa::path(
-    post,
-    path = "/machines/{name}/fence",
-    tag = "mounts",
-    params(("name" = String, Path, description = "An ID, or a name, which selects every machine that has it")),
-    responses(
-        (status = 200, description = "The fence holds, apart from the listed gaps", body = FenceReport),
-        (status = 404, description = "No machine has this name"),
-        (status = 409, description = "Too many machines are fenced"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `FenceMachine`.
 async fn fence(
     State(node): State<Arc<Node>>,
     Path(name): Path<String>,
@@ -119,18 +96,7 @@ async fn fence_each(node: &Arc<Node>, mounts: &[MountView]) -> Result<(), ApiErr
         .map_or(Ok(()), Err)
 }
 
-/// Ends the fence of a machine. The mounts that were fenced with it stay so, and must be mounted again.
-#[utoipa::path(
-    delete,
-    path = "/machines/{name}/fence",
-    tag = "mounts",
-    params(("name" = String, Path, description = "An ID, or a name, which selects every machine that has it")),
-    responses(
-        (status = 200, description = "The machines can mount again", body = FenceReport),
-        (status = 404, description = "No machine has this name"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `UnfenceMachine`.
 async fn unfence(
     State(node): State<Arc<Node>>,
     Path(name): Path<String>,

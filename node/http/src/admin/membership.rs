@@ -8,12 +8,11 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::membership::{
     AddRequest, MemberView, MembershipView, RemoveRequest, ReplicasRequest, TransferRequest, TransferView,
 };
 use quorumfs_wire::AdminReply;
-use utoipa_axum::routes;
 
 use super::leader::{LEADER_TIMEOUT, call_leader};
 use super::{RequestBody, parts};
@@ -30,24 +29,15 @@ const NEWS_TIMEOUT: Duration = Duration::from_secs(1);
 const REPLICAS_MAX: u8 = 9;
 
 pub(super) fn routes() -> super::Routes {
-    super::Routes::new()
-        .routes(routes!(show))
-        .routes(routes!(add))
-        .routes(routes!(remove))
-        .routes(routes!(set_replicas))
-        .routes(routes!(transfer))
+    super::Routes::default()
+        .serve(endpoints::GetMembership::ROUTE, show)
+        .serve(endpoints::AddMember::ROUTE, add)
+        .serve(endpoints::RemoveMembers::ROUTE, remove)
+        .serve(endpoints::SetReplicas::ROUTE, set_replicas)
+        .serve(endpoints::TransferLeader::ROUTE, transfer)
 }
 
-/// Returns the members of the cluster.
-#[utoipa::path(
-    get,
-    path = "/membership",
-    tag = "membership",
-    responses(
-        (status = 200, description = "All members, sorted by node ID", body = MembershipView),
-        errors::Starting,
-    )
-)]
+/// Serves `GetMembership`.
 async fn show(State(node): State<Arc<Node>>) -> Result<Json<MembershipView>, ApiError> {
     view(&node).map(Json)
 }
@@ -93,21 +83,7 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
     })
 }
 
-/// Adds a node that is waiting to join.
-///
-/// The node joins as a learner. If the cluster needs another voter, it is promoted once it has all its data.
-#[utoipa::path(
-    post,
-    path = "/membership/add",
-    tag = "membership",
-    request_body = AddRequest,
-    responses(
-        (status = 202, description = "The node is a learner now", body = MembershipView),
-        (status = 409, description = "The change is not allowed"),
-        (status = 422, description = "No node is reachable at the address"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `AddMember`.
 async fn add(
     State(node): State<Arc<Node>>,
     body: RequestBody,
@@ -122,28 +98,7 @@ async fn add(
     Ok((StatusCode::ACCEPTED, Json(view(&node)?)))
 }
 
-/// Removes members, or cancels their removal.
-///
-/// Their data is first re-replicated to the remaining nodes. The members are then removed and can be stopped.
-///
-/// - 200: the members were removed. If `removal` is not null, the remaining nodes are still fetching the
-///   latest writes; keep the removed nodes' data directories until it is null.
-/// - 202: the removal is still in progress. Repeat the request to see its progress.
-///
-/// Without a layout table, an odd number of voters must remain, a new removal replaces a pending one, and the
-/// request must be repeated after an election.
-#[utoipa::path(
-    post,
-    path = "/membership/remove",
-    tag = "membership",
-    request_body = RemoveRequest,
-    responses(
-        (status = 200, description = "The members were removed", body = MembershipView),
-        (status = 202, description = "The members will be removed once their data has been re-replicated", body = MembershipView),
-        (status = 409, description = "The change is not allowed"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `RemoveMembers`.
 async fn remove(
     State(node): State<Arc<Node>>,
     body: RequestBody,
@@ -184,19 +139,7 @@ async fn remove(
     Ok((status, Json(view)))
 }
 
-/// Sets the number of replicas of each chunk.
-///
-/// Replicas are created or deleted in the background; `/recovery/status` shows the progress.
-#[utoipa::path(
-    post,
-    path = "/membership/replicas",
-    tag = "membership",
-    request_body = ReplicasRequest,
-    responses(
-        (status = 200, description = "The replica count was set", body = MembershipView),
-        errors::NoLeader,
-    )
-)]
+/// Serves `SetReplicas`.
 async fn set_replicas(
     State(node): State<Arc<Node>>,
     body: RequestBody,
@@ -222,21 +165,7 @@ async fn set_replicas(
     Ok(Json(view))
 }
 
-/// Transfers leadership to another voter.
-///
-/// For one hour, the new leader does not transfer leadership automatically because of priority or latency.
-/// Naming the current leader succeeds, and starts that hour again.
-#[utoipa::path(
-    post,
-    path = "/membership/transfer-leader",
-    tag = "membership",
-    request_body = TransferRequest,
-    responses(
-        (status = 200, description = "The node is the leader", body = TransferView),
-        (status = 409, description = "The node is not a voter, or cannot lead now; nothing was changed"),
-        (status = 503, description = "There is no leader, or the node did not take over"),
-    )
-)]
+/// Serves `TransferLeader`.
 async fn transfer(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<TransferView>, ApiError> {
     let TransferRequest { slot } = json_body_or_none(body, r#"{"slot": 2}"#)?;
     let reply = call_leader(&node, AdminRequest::TransferLeadership { to: slot }).await??;

@@ -7,12 +7,11 @@ use axum::extract::{Query, State};
 use axum::http::HeaderMap;
 use axum::http::header::{ACCEPT, CONTENT_TYPE, VARY};
 use axum::response::{IntoResponse, Response};
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::metrics::{FormatQuery, MetricsReport};
 use quorumfs_api::tradeoffs::Tradeoffs;
 use quorumfs_proto::limits::INLINE_BYTES_MAX;
 use quorumfs_proto::measure::HistogramSnapshot;
-use utoipa_axum::routes;
 
 use super::layout::hardware_report;
 use super::parts;
@@ -49,30 +48,12 @@ fn wants_prometheus(query: &FormatQuery, headers: &HeaderMap) -> Result<bool, Ap
 }
 
 pub(super) fn routes() -> super::Routes {
-    super::Routes::new()
-        .routes(routes!(metrics))
-        .routes(routes!(tradeoffs))
+    super::Routes::default()
+        .serve(endpoints::GetMetrics::ROUTE, metrics)
+        .serve(endpoints::GetTradeoffs::ROUTE, tradeoffs)
 }
 
-/// Returns the counters of this node since it started.
-///
-/// The leader counts the calls of all clients; other nodes count only requests that they received themselves.
-/// The format is JSON, or the Prometheus text format 0.0.4 if the `Accept` header names `text/plain` or
-/// OpenMetrics, or with `?format=prometheus`.
-#[utoipa::path(
-    get,
-    path = "/metrics",
-    tag = "metrics",
-    params(FormatQuery),
-    responses(
-        (status = 200, description = "Counts, rates and latencies", content(
-            (MetricsReport = "application/json"),
-            (String = "text/plain"),
-        )),
-        (status = 400, description = "The format is unknown"),
-        errors::Starting,
-    )
-)]
+/// Serves `GetMetrics`.
 async fn metrics(
     State(node): State<Arc<Node>>,
     query: Result<Query<FormatQuery>, axum::extract::rejection::QueryRejection>,
@@ -93,20 +74,7 @@ async fn metrics(
     }
 }
 
-/// Compares the benefits and costs of the current replica count with the alternatives, and makes
-/// recommendations.
-///
-/// The analysis uses this node's measurements since it started, so query the leader. Each value states
-/// whether it was measured or estimated, and on what basis.
-#[utoipa::path(
-    get,
-    path = "/metrics/tradeoffs",
-    tag = "metrics",
-    responses(
-        (status = 200, description = "The analysis", body = Tradeoffs),
-        errors::Starting,
-    )
-)]
+/// Serves `GetTradeoffs`.
 async fn tradeoffs(State(node): State<Arc<Node>>) -> Result<Json<Tradeoffs>, ApiError> {
     let parts = parts(&node)?;
     Ok(Json(tradeoffs::analyse(&inputs(reading(&node)?, parts))))

@@ -33,8 +33,6 @@ mod webhook;
 
 use std::sync::Arc;
 
-use axum::Router;
-use axum::extract::DefaultBodyLimit;
 use axum::http::header::{HeaderMap, ORIGIN};
 
 use super::parts;
@@ -43,9 +41,9 @@ use quorumfs_metadata::{Failure, View};
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::ReceivedBody as RequestBody;
 use quorumfs_node_gateway::rest::list::no_directory;
+use quorumfs_node_gateway::routes;
 use quorumfs_node_shared::node::{Components, Node};
 use quorumfs_proto::{FileKind, InodeNumber, Name};
-use utoipa_axum::router::OpenApiRouter;
 
 pub use self::shared::link_routes;
 
@@ -75,17 +73,8 @@ impl Urls {
 }
 
 /// Returns the routes for `node`; `secret` authenticates the internal endpoints.
-pub fn router(node: Arc<Node>, secret: Option<ClusterSecret>) -> Router {
-    Router::from(routes(secret))
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .with_state(node)
-}
-
-/// The handlers of a topic. Those in one `routes!` must have the same path.
-type Routes = OpenApiRouter<Arc<Node>>;
-
-fn routes(secret: Option<ClusterSecret>) -> Routes {
-    Routes::new()
+pub fn routes(node: Arc<Node>, secret: Option<ClusterSecret>) -> routes::Routes {
+    Routes::default()
         .merge(authority::routes())
         .merge(backups::routes())
         .merge(certificates::routes())
@@ -107,7 +96,12 @@ fn routes(secret: Option<ClusterSecret>) -> Routes {
         .merge(usage::routes())
         .merge(webhook::routes())
         .merge(internal::routes(secret))
+        .with_body_limit(BODY_BYTES_MAX)
+        .with_state(node)
 }
+
+/// The handlers of a topic.
+type Routes = routes::Routes<Arc<Node>>;
 
 /// Returns a metadata view that includes all acknowledged changes.
 async fn current_view(parts: &Components) -> Result<View, ApiError> {

@@ -12,7 +12,7 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use quorumfs_api::access::{MountState, MountView, MountsQuery};
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::{AbsentMount, Failure, SessionRecord, View};
 use quorumfs_node_cluster::administration::AdminRequest;
@@ -20,7 +20,6 @@ use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_shared::node::Node;
 use quorumfs_proto::{ClientKind, FsError, SessionId, Timestamp};
 use quorumfs_wire::MountContact;
-use utoipa_axum::routes;
 
 use super::token_views::stored_view;
 use super::{parts, refusal};
@@ -31,24 +30,13 @@ const LOCKED_FILES_MAX: usize = 10_000;
 const FENCE_LISTED_S: i64 = 24 * 3600;
 
 pub(super) fn routes() -> super::Routes {
-    super::Routes::new()
-        .routes(routes!(list))
-        .routes(routes!(evict))
-        .routes(routes!(fence))
+    super::Routes::default()
+        .serve(endpoints::ListMounts::ROUTE, list)
+        .serve(endpoints::EvictMount::ROUTE, evict)
+        .serve(endpoints::FenceMount::ROUTE, fence)
 }
 
-/// Returns the mounts that have a session.
-#[utoipa::path(
-    get,
-    path = "/mounts",
-    tag = "mounts",
-    params(MountsQuery),
-    responses(
-        (status = 200, description = "The mounts, ordered by location", body = Vec<MountView>),
-        (status = 400, description = "A parameter is invalid"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `ListMounts`.
 async fn list(
     State(node): State<Arc<Node>>,
     query: Result<Query<MountsQuery>, QueryRejection>,
@@ -164,20 +152,7 @@ fn describe_absent(view: &View, mount: &AbsentMount, now: Timestamp) -> Result<O
     }))
 }
 
-/// Evicts a mount: ends its session, and so releases its locks and write leases.
-///
-/// A mount that is still running opens a new session. To keep it out, fence it.
-#[utoipa::path(
-    delete,
-    path = "/mounts/{session}",
-    tag = "mounts",
-    params(("session" = String, Path, description = "The mount's session, in hexadecimal")),
-    responses(
-        (status = 204, description = "The session has ended"),
-        (status = 404, description = "No mount has this session"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `EvictMount`.
 async fn evict(State(node): State<Arc<Node>>, Path(text): Path<String>) -> Result<StatusCode, ApiError> {
     let unknown = || {
         ErrorCode::NoSuchMount
@@ -195,22 +170,7 @@ async fn evict(State(node): State<Arc<Node>>, Path(text): Path<String>) -> Resul
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Fences a mount: it changes nothing more, and holds no locks or leases, until somebody mounts it again.
-///
-/// This also works on an absent mount, and may be repeated. Changes that the mount does not commit within
-/// four seconds are lost.
-#[utoipa::path(
-    post,
-    path = "/mounts/{session}/fence",
-    tag = "mounts",
-    params(("session" = String, Path, description = "A present or recent session of the mount, in hexadecimal")),
-    responses(
-        (status = 204, description = "The mount is fenced"),
-        (status = 404, description = "No mount has had this session"),
-        (status = 409, description = "The mount's version cannot be fenced"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `FenceMount`.
 pub(super) async fn fence(
     State(node): State<Arc<Node>>,
     Path(text): Path<String>,

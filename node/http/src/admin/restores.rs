@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::restores::{OWED_MAX, RestoreAttempt, RestoreUpdate, UnfinishedRestore};
 use quorumfs_metadata::LogBody;
 use quorumfs_metadata::backups::restores::{Attempt, RESTORES_MAX};
@@ -17,25 +17,17 @@ use quorumfs_node_shared::node::Node;
 use quorumfs_node_shared::token_text::parse_token_id;
 use quorumfs_proto::FsError;
 use quorumfs_proto::limits::NAME_BYTES_MAX;
-use utoipa_axum::routes;
 
 use super::leader::{call_leader, confirmed_view};
 use super::{RequestBody, parts, refusal};
 
 pub(super) fn routes() -> super::Routes {
-    super::Routes::new().routes(routes!(list, update))
+    super::Routes::default()
+        .serve(endpoints::ListRestores::ROUTE, list)
+        .serve(endpoints::UpdateRestore::ROUTE, update)
 }
 
-/// Returns the unfinished restores from backups.
-#[utoipa::path(
-    get,
-    path = "/restores",
-    tag = "snapshots",
-    responses(
-        (status = 200, description = "The restores, oldest first", body = Vec<UnfinishedRestore>),
-        errors::NoLeader,
-    )
-)]
+/// Serves `ListRestores`.
 async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<UnfinishedRestore>>, ApiError> {
     let restores = confirmed_view(parts(&node)?).await?.restores();
     let restores = restores.map_err(|fault| refusal(fault.into()))?;
@@ -54,21 +46,7 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<UnfinishedRestor
     }))))
 }
 
-/// Records an attempt to restore a path from a backup, or the end of that restore.
-///
-/// Until the end, the status reports the restore, and backups mark the path as half restored.
-#[utoipa::path(
-    put,
-    path = "/restores",
-    tag = "snapshots",
-    request_body = RestoreUpdate,
-    responses(
-        (status = 204, description = "The state was recorded"),
-        errors::InvalidRequest,
-        (status = 409, description = "Too many restores are unfinished"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `UpdateRestore`.
 async fn update(State(node): State<Arc<Node>>, body: RequestBody) -> Result<StatusCode, ApiError> {
     let update: RestoreUpdate = json_body(body, r#"{"path": "projects", "attempt": null}"#)?;
     let attempt = update.attempt.map(checked).transpose()?;

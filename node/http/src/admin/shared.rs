@@ -6,14 +6,14 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::header::{ALLOW, SET_COOKIE, WWW_AUTHENTICATE};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{AppendHeaders, IntoResponse as _, Response};
-use axum::{Json, Router};
 use quorumfs_api::access::SharedPage;
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_metadata::{Link, LogBody, TokenId};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::connections::is_navigation;
@@ -23,11 +23,10 @@ use quorumfs_node_gateway::files::path::decode_names;
 use quorumfs_node_gateway::rest::share::{
     Inbox, Part, Share, ShareKind, Shared, invalid_link, link_is_full, part_in,
 };
+use quorumfs_node_gateway::routes::Routes;
 use quorumfs_node_shared::node::Node;
 use quorumfs_proto::{FsError, Name};
 use subtle::ConstantTimeEq as _;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::leader::call_leader;
 use super::{blocking, parts, refusal};
@@ -56,16 +55,16 @@ pub(super) struct Links {
 
 /// Returns the route that serves links. It is separate, because the layers of the other routes rewrite JSON
 /// responses.
-pub fn link_routes(node: Arc<Node>, authorizer: Arc<Authorizer>, gateway: Gateway) -> Router {
-    OpenApiRouter::new()
-        .routes(routes!(download, upload))
+pub fn link_routes(node: Arc<Node>, authorizer: Arc<Authorizer>, gateway: Gateway) -> Routes {
+    Routes::default()
+        .serve(endpoints::DownloadShared::ROUTE, download)
+        .serve(endpoints::UploadShared::ROUTE, upload)
         .with_state(Arc::new(Links {
             node,
             authorizer,
             gateway,
             in_flight: quick_cache::sync::Cache::new(UPLOAD_LINKS_MAX),
         }))
-        .into()
 }
 
 /// Splits the path of a request into the link's grant and the rest.
@@ -189,38 +188,8 @@ fn is_unlocked(head: &Parts, valid: &ValidLink) -> bool {
             .any(|shown| shown.as_bytes().ct_eq(valid.unlocked.as_bytes()).into())
 }
 
-/// Downloads a shared file, or a shared directory as a tar archive.
-///
-/// The link is the only credential, apart from its password. A browser gets a page for a directory. Ranges
-/// and conditions work as in `/download/{path}`. Each parameter takes a path below the shared directory.
-#[utoipa::path(
-    method(get, head),
-    path = "/shared/{*link}",
-    tag = "files",
-    params(
-        ("link" = String, Path, description = "The rest of the link that `POST /shares/{path}` returned"),
-        ("file" = Option<String>, Query, description = "Download this file"),
-        ("zip" = Option<String>, Query, description = "Download this directory as a ZIP archive"),
-        ("list" = Option<String>, Query, description = "Describe this directory, or the link"),
-    ),
-    responses(
-        (status = 200, description = "The file, archive or listing", content(
-            (Vec<u8> = "application/octet-stream"), (SharedPage = "application/json"),
-        )),
-        (status = 206, description = "The requested range", body = Vec<u8>, content_type = "application/octet-stream"),
-        (status = 304, description = "The file has not changed"),
-        (status = 400, description = "A path is invalid"),
-        (status = 401, description = "The password is missing or wrong"),
-        (status = 403, description = "The link is invalid or only for uploads, or it or its token was revoked"),
-        (status = 404, description = "The file or directory no longer exists"),
-        (status = 410, description = "The link has expired"),
-        (status = 412, description = "The file has a different version"),
-        (status = 416, description = "The range is outside the file"),
-        (status = 429, description = "Too many wrong passwords have come from this address"),
-        errors::NoQuorum,
-    )
-)]
-pub(super) async fn download(State(links): State<Arc<Links>>, request: Request) -> Response {
+/// Serves `DownloadShared`.
+async fn download(State(links): State<Arc<Links>>, request: Request) -> Response {
     let is_browser = is_navigation(request.headers());
     match links.serve(request).await {
         // The other hints are for those who have a token.
@@ -231,32 +200,8 @@ pub(super) async fn download(State(links): State<Arc<Links>>, request: Request) 
     }
 }
 
-/// Stores the body as a new file, through an upload link.
-///
-/// If the name is taken, the file gets another. The response does not tell.
-#[utoipa::path(
-    put,
-    path = "/shared/{*link}",
-    tag = "files",
-    params(("link" = String, Path, description = "The rest of the upload link, followed by the name of the file")),
-    request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The content of the file"),
-    responses(
-        (status = 201, description = "The file is stored on a quorum"),
-        (status = 400, description = "The name or a header is invalid"),
-        (status = 401, description = "The password is missing or wrong"),
-        (status = 403, description = "The link is invalid, or its directory cannot take the file"),
-        (status = 405, description = "The link is not for uploads"),
-        (status = 410, description = "The link has expired"),
-        (status = 413, description = "The file is larger than what the link still accepts"),
-        (status = 415, description = "The body is a multipart form"),
-        (status = 429, description = "Too many wrong passwords have come from this address"),
-        errors::NoQuorum,
-    )
-)]
-pub(super) async fn upload(
-    State(links): State<Arc<Links>>,
-    request: Request,
-) -> Result<StatusCode, ApiError> {
+/// Serves `UploadShared`.
+async fn upload(State(links): State<Arc<Links>>, request: Request) -> Result<StatusCode, ApiError> {
     let (head, body) = request.into_parts();
     let (share, valid) = links.admit(&head).await?;
     links.unlock(&head, &valid).await?;

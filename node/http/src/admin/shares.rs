@@ -15,7 +15,7 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::{Extension, Json};
 use quorumfs_api::access::{NewShare, ShareRequest};
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::{Credential, Link, LogBody, TokenId, TokenScope, View};
 use quorumfs_node_cluster::administration::AdminRequest;
@@ -26,7 +26,6 @@ use quorumfs_node_gateway::rest::share::{Share, ShareKind};
 use quorumfs_node_shared::node::Node;
 use quorumfs_proto::token_role::TokenRole;
 use quorumfs_proto::{FsError, Timestamp};
-use utoipa_axum::routes;
 
 use super::{RequestBody, Urls, parts, refusal, token_store, tokens};
 use crate::authorization::derived::{NO_SECRET, NOBODY, share_signature};
@@ -37,24 +36,10 @@ const SECONDS_DEFAULT: u64 = 7 * 86_400;
 const SECONDS_MAX: u64 = tokens::DAYS_MAX as u64 * 86_400;
 
 pub(super) fn routes() -> super::Routes {
-    super::Routes::new().routes(routes!(create))
+    super::Routes::default().serve(endpoints::CreateShare::ROUTE, create)
 }
 
-/// Creates a link with which anybody can download a file or directory, or upload into a directory.
-#[utoipa::path(
-    post,
-    path = "/shares/{*path}",
-    tag = "files",
-    params(("path" = String, Path, description = "The path: percent-encoded names, separated by slashes")),
-    request_body = ShareRequest,
-    responses(
-        (status = 201, description = "The link", body = NewShare),
-        (status = 400, description = "The path or the body is invalid"),
-        errors::NoSuchPath,
-        (status = 409, description = "The path is neither a file nor a directory, or there are too many links"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `CreateShare`.
 async fn create(
     State(node): State<Arc<Node>>,
     Extension(authorizer): Extension<Arc<Authorizer>>,

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::identities::{TheftRequest, TheftsView};
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::identities::{Credentials, Identities};
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_proto::Timestamp;
-use utoipa_axum::routes;
 
 use super::authority::{invalid, not_changed, with_tls};
 use super::certificates::{find_key, listed, revoke_key};
@@ -37,37 +36,17 @@ fn view_of(credentials: &Credentials) -> Json<TheftsView> {
 }
 
 pub(super) fn routes() -> super::Routes {
-    super::Routes::new().routes(routes!(list, report))
+    super::Routes::default()
+        .serve(endpoints::ListThefts::ROUTE, list)
+        .serve(endpoints::ReportTheft::ROUTE, report)
 }
 
-/// Returns the machines that were reported as stolen.
-#[utoipa::path(
-    get,
-    path = "/thefts",
-    tag = "tokens",
-    responses(
-        (status = 200, description = "The thefts", body = TheftsView),
-        errors::NoLeader,
-    )
-)]
+/// Serves `ListThefts`.
 async fn list(State(node): State<Arc<Node>>) -> Result<Json<TheftsView>, ApiError> {
     Ok(view_of(&confirmed_view(parts(&node)?).await?.credentials()))
 }
 
-/// Shuts out a stolen machine. `quorumfs stolen` also finds and revokes its tokens, removes a member, and
-/// finishes the rotation.
-#[utoipa::path(
-    post,
-    path = "/thefts",
-    tag = "tokens",
-    request_body = TheftRequest,
-    responses(
-        (status = 200, description = "The keys are revoked, and the secrets that a node knows are replaced", body = TheftsView),
-        (status = 404, description = "No certificate has one of the keys"),
-        (status = 409, description = "The cluster does not use TLS, this node uses one of the keys, or the quorum needs the member"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `ReportTheft`.
 async fn report(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<TheftsView>, ApiError> {
     let request: TheftRequest = json_body(body, r#"{"name": "d", "keys": ["HEX"], "node": true}"#)?;
     if !(1..=NAME_BYTES_MAX).contains(&request.name.len()) {

@@ -15,7 +15,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use quorumfs_api::access::{NewToken, S3Credentials, Scope, TokenRequest, TokenView};
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::identities::ContactKeyRequest;
 use quorumfs_metadata::people::{Holder, Holding, People};
 use quorumfs_metadata::{ClusterKey, Credential, LogBody, TokenId, TokenReach, TokenScope, View};
@@ -24,7 +24,6 @@ use quorumfs_proto::scope::Owner;
 use quorumfs_proto::token_role::TokenRole;
 use quorumfs_proto::{InodeNumber, Name, Sha256, Timestamp};
 use quorumfs_runtime::mount_string::MountString;
-use utoipa_axum::routes;
 
 use super::leader::{call_leader, confirmed_view, key_and_view};
 use super::provenance::{Creator, creators};
@@ -32,6 +31,7 @@ use super::token_store::{self, APPLY_TIMEOUT};
 use super::token_views::{all_tokens, link_view, live_links, passwords, token_view};
 use super::{RequestBody, Urls, blocking, parts, refusal};
 use crate::authorization::derived::{NO_SECRET, has_secret, s3_secret};
+use crate::authorization::requirement::token_scope;
 use crate::authorization::{Authorizer, Caller, Person};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::files::Gateway;
@@ -47,28 +47,18 @@ const NAME_BYTES_MAX: usize = 100;
 pub(super) const DAYS_MAX: u32 = 36_525;
 
 pub(super) fn routes() -> super::Routes {
-    super::Routes::new()
-        .routes(routes!(s3_keys_of_caller))
-        .routes(routes!(s3_keys_of_token))
-        .routes(routes!(list, create))
-        .routes(routes!(revoke))
-        .routes(routes!(grant))
-        .routes(routes!(set_contact_key))
-        .routes(routes!(unused_scopes))
+    super::Routes::default()
+        .serve(endpoints::GetOwnS3Credentials::ROUTE, s3_keys_of_caller)
+        .serve(endpoints::GetS3Credentials::ROUTE, s3_keys_of_token)
+        .serve(endpoints::ListTokens::ROUTE, list)
+        .serve(endpoints::CreateToken::ROUTE, create)
+        .serve(endpoints::RevokeToken::ROUTE, revoke)
+        .serve(endpoints::GrantDirectory::ROUTE, grant)
+        .serve(endpoints::SetContactKey::ROUTE, set_contact_key)
+        .serve(endpoints::ListUnusedScopes::ROUTE, unused_scopes)
 }
 
-/// Returns all tokens, followed by the passwords, and the share links that have not expired.
-///
-/// A user gets only that user's own.
-#[utoipa::path(
-    get,
-    path = "/tokens",
-    tag = "tokens",
-    responses(
-        (status = 200, description = "The tokens, without their secrets", body = Vec<TokenView>),
-        errors::Starting,
-    )
-)]
+/// Serves `ListTokens`.
 async fn list(
     State(node): State<Arc<Node>>,
     person: Option<Extension<Person>>,
@@ -97,18 +87,7 @@ async fn list(
     listed.await?.map(Json).map_err(refusal)
 }
 
-/// Returns the directories whose mount tokens have all been revoked.
-///
-/// They remain boundaries for renames and hard links, so that a new token sees their earlier snapshots.
-#[utoipa::path(
-    get,
-    path = "/scopes",
-    tag = "tokens",
-    responses(
-        (status = 200, description = "The paths, sorted", body = Vec<String>),
-        errors::NoLeader,
-    )
-)]
+/// Serves `ListUnusedScopes`.
 async fn unused_scopes(State(node): State<Arc<Node>>) -> Result<Json<Vec<String>>, ApiError> {
     let view = confirmed_view(parts(&node)?).await?;
     blocking(move || {
@@ -123,21 +102,7 @@ async fn unused_scopes(State(node): State<Arc<Node>>) -> Result<Json<Vec<String>
     .await?
 }
 
-/// Creates a token.
-///
-/// A user who has logged in with the password can create API tokens, whose names begin with the user's.
-#[utoipa::path(
-    post,
-    path = "/tokens",
-    tag = "tokens",
-    request_body = TokenRequest,
-    responses(
-        (status = 201, description = "The token was created for the whole cluster", body = NewToken),
-        (status = 404, description = "The user, or the directory of a mount token, does not exist"),
-        (status = 409, description = "There are too many tokens, the path is not a directory, the condition `hold` is not met, or some nodes run an older release"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `CreateToken`.
 async fn create(
     State(node): State<Arc<Node>>,
     Extension(urls): Extension<Urls>,
@@ -296,11 +261,7 @@ fn requested(request: &TokenRequest, secret: Sha256) -> Result<Credential, ApiEr
         let message = format!("days must be 1 to {DAYS_MAX}");
         return Err(ErrorCode::DaysOutOfBounds.because(message));
     }
-    let scope = match request.scope {
-        Scope::Read => TokenScope::Read,
-        Scope::Write => TokenScope::Write,
-        Scope::Admin => TokenScope::Admin,
-    };
+    let scope = token_scope(request.scope);
     let path = request.directory.as_deref().unwrap_or_default();
     let directory = directory(path)?;
     if request.mount && request.s3 {
@@ -385,19 +346,7 @@ pub(super) fn directory(path: &str) -> Result<Vec<Name>, ApiError> {
     }
 }
 
-/// Revokes a token, a share link or a password.
-#[utoipa::path(
-    delete,
-    path = "/tokens/{id}",
-    tag = "tokens",
-    params(("id" = String, Path, description = "The token ID, in hexadecimal")),
-    responses(
-        (status = 204, description = "The token was revoked"),
-        (status = 404, description = "There is no such token"),
-        (status = 409, description = "The token belongs to a backup job"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `RevokeToken`.
 async fn revoke(
     State(node): State<Arc<Node>>,
     person: Option<Extension<Person>>,
@@ -475,25 +424,7 @@ pub(super) async fn remove(node: &Node, id: TokenId) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Adds a top-level directory to those of a token that reaches only its own.
-///
-/// A missing directory is created, and closed to other users.
-#[utoipa::path(
-    put,
-    path = "/tokens/{id}/directories/{name}",
-    tag = "tokens",
-    params(
-        ("id" = String, Path, description = "The token ID, in hexadecimal"),
-        ("name" = String, Path, description = "The name of the directory"),
-    ),
-    responses(
-        (status = 204, description = "The token reaches the directory"),
-        (status = 400, description = "The name is invalid"),
-        (status = 404, description = "There is no such token, or it has a directory, an owner or the scope admin"),
-        (status = 409, description = "Something else than a directory has that name"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `GrantDirectory`.
 async fn grant(
     State(node): State<Arc<Node>>,
     Extension(gateway): Extension<Gateway>,
@@ -517,20 +448,7 @@ async fn grant(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Replaces the contact key of the token in the `Authorization` header.
-///
-/// With that key, a worker that has missed a rotation verifies the response of `/backup-authority`.
-#[utoipa::path(
-    put,
-    path = "/contact-key",
-    tag = "tokens",
-    request_body = ContactKeyRequest,
-    responses(
-        (status = 204, description = "The key was replaced"),
-        (status = 404, description = "The request was not permitted by a token that all nodes know"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `SetContactKey`.
 async fn set_contact_key(
     State(node): State<Arc<Node>>,
     caller: Option<Extension<Caller>>,
@@ -618,19 +536,7 @@ fn credentials_of(key: &ClusterKey, id: TokenId, token: &Credential, urls: Urls)
     }
 }
 
-/// Returns the S3 keys of the token in the `Authorization` header.
-#[utoipa::path(
-    get,
-    path = "/s3-credentials",
-    tag = "tokens",
-    responses(
-        (status = 200, description = "The keys", body = S3Credentials),
-        (status = 401, description = "The token is missing or invalid"),
-        (status = 404, description = "The token has just been revoked"),
-        (status = 409, description = "A node's own admin token has no keys"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `GetOwnS3Credentials`.
 async fn s3_keys_of_caller(
     State(node): State<Arc<Node>>,
     Extension(authorizer): Extension<Arc<Authorizer>>,
@@ -640,18 +546,7 @@ async fn s3_keys_of_caller(
     s3_keys(&node, authorizer.key_holder(headers).await?, urls).await
 }
 
-/// Returns the S3 keys of any API token.
-#[utoipa::path(
-    get,
-    path = "/tokens/{id}/s3-credentials",
-    tag = "tokens",
-    params(("id" = String, Path, description = "The token ID, in hexadecimal")),
-    responses(
-        (status = 200, description = "The keys", body = S3Credentials),
-        (status = 404, description = "There is no such token, or it is a mount token"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `GetS3Credentials`.
 async fn s3_keys_of_token(
     State(node): State<Arc<Node>>,
     Extension(urls): Extension<Urls>,

@@ -9,16 +9,13 @@ use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::{Extension, Json};
 use headers::{CacheControl, HeaderMapExt as _};
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::files::{DirectoryQuota, DirectoryUsage, UsageReport};
 use quorumfs_api::snapshots::{RetainedInDirectory, SnapshotSpaceReport};
 use quorumfs_metadata::{CountedTrees, Failure, Usage, View};
-use quorumfs_node_gateway::openapi::with_empty_path;
 use quorumfs_node_gateway::snapshots::{hidden_snapshot, no_snapshot, snapshot_named_in};
 use quorumfs_proto::{InodeNumber, Name};
 use tokio::sync::Mutex;
-use utoipa_axum::router::UtoipaMethodRouterExt as _;
-use utoipa_axum::routes;
 
 use super::{blocking, current_view, existing_directory, parts, refusal};
 use quorumfs_node_gateway::files::error::ApiError;
@@ -57,28 +54,14 @@ fn named(name: Option<&Name>, usage: Usage) -> DirectoryUsage {
 }
 
 pub(super) fn routes() -> super::Routes {
-    let cached = routes!(usage).layer(Extension(SharedCache::default()));
-    super::Routes::new()
-        .routes(routes!(snapshot_space).layer(Extension(ScanLock::default())))
-        .merge(with_empty_path(cached, &["", "/"]))
-        .merge(with_empty_path(routes!(quotas), &["", "/"]))
+    super::Routes::default()
+        .serve(endpoints::GetUsage::ROUTE, usage)
+        .serve(endpoints::ListQuotas::ROUTE, quotas)
+        .serve(endpoints::GetSnapshotSpace::ROUTE, snapshot_space)
+        .layer((Extension(SharedCache::default()), Extension(ScanLock::default())))
 }
 
-/// Returns the disk usage of a directory and of each of its subdirectories.
-///
-/// Totals for large directories are cached for up to a minute; `Cache-Control: max-age=0` bypasses the cache.
-#[utoipa::path(
-    get,
-    path = "/usage/{*path}",
-    tag = "files",
-    params(("path" = String, Path, description = "The directory; empty for the root")),
-    responses(
-        (status = 200, description = "Bytes, files and directories, in total and for the 10,000 largest subdirectories", body = UsageReport),
-        (status = 400, description = "The path is invalid"),
-        (status = 404, description = "The directory does not exist"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `GetUsage`.
 async fn usage(
     State(node): State<Arc<Node>>,
     Extension(cache): Extension<SharedCache>,
@@ -151,21 +134,7 @@ fn keep_largest(all: &mut Vec<DirectoryUsage>) {
     all.truncate(LARGEST_MAX);
 }
 
-/// Lists the quotas in a directory tree, with their usage.
-///
-/// The directories of mount tokens are included even if they have no quota.
-#[utoipa::path(
-    get,
-    path = "/quotas/{*path}",
-    tag = "files",
-    params(("path" = String, Path, description = "The directory; empty for the root")),
-    responses(
-        (status = 200, description = "The directories, sorted by path", body = Vec<DirectoryQuota>),
-        (status = 400, description = "The path is invalid"),
-        (status = 404, description = "The directory does not exist"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `ListQuotas`.
 async fn quotas(
     State(node): State<Arc<Node>>,
     Extension(gateway): Extension<Gateway>,
@@ -204,19 +173,7 @@ const DIRECTORIES_MAX: usize = 50;
 /// Lets only one scan of a snapshot run at a time, because it can take long.
 pub(super) type ScanLock = Arc<Mutex<()>>;
 
-/// Returns the space that a snapshot retains, by directory.
-#[utoipa::path(
-    get,
-    path = "/snapshots/{name}/space",
-    tag = "snapshots",
-    params(("name" = String, Path, description = "The name of the snapshot")),
-    responses(
-        (status = 200, description = "The retained bytes", body = SnapshotSpaceReport),
-        (status = 400, description = "The name is invalid"),
-        errors::NoSuchSnapshot,
-        errors::NoLeader,
-    )
-)]
+/// Serves `GetSnapshotSpace`.
 async fn snapshot_space(
     State(node): State<Arc<Node>>,
     Extension(scan_lock): Extension<ScanLock>,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::health::{WebhookRequest, WebhookTest, WebhookView};
 use quorumfs_metadata::LogBody;
 use quorumfs_node_cluster::administration::AdminRequest;
@@ -18,24 +18,19 @@ use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_shared::node::Node;
 use quorumfs_node_status::notifier::Source;
-use utoipa_axum::routes;
 
 use super::leader::{call_leader, confirmed_view};
 use super::{RequestBody, parts};
 
 pub(super) fn routes() -> super::Routes {
-    super::Routes::new()
-        .routes(routes!(show, set, remove))
-        .routes(routes!(test))
+    super::Routes::default()
+        .serve(endpoints::GetWebhook::ROUTE, show)
+        .serve(endpoints::SetWebhook::ROUTE, set)
+        .serve(endpoints::RemoveWebhook::ROUTE, remove)
+        .serve(endpoints::TestWebhook::ROUTE, test)
 }
 
-/// Returns the cluster's webhook, as far as this node knows it. Needs an administrator, but no majority.
-#[utoipa::path(
-    get,
-    path = "/webhook",
-    tag = "node",
-    responses((status = 200, description = "The receivers to which this node sends", body = WebhookView))
-)]
+/// Serves `GetWebhook`.
 async fn show(State(node): State<Arc<Node>>) -> Json<WebhookView> {
     let notifier = node.notifier();
     let url = notifier.cluster_url();
@@ -50,18 +45,7 @@ async fn show(State(node): State<Arc<Node>>) -> Json<WebhookView> {
     })
 }
 
-/// Stores the webhook of all nodes, and sends it a test message.
-#[utoipa::path(
-    put,
-    path = "/webhook",
-    tag = "node",
-    request_body = WebhookRequest,
-    responses(
-        (status = 200, description = "The webhook is stored, and has accepted the message", body = WebhookTest),
-        (status = 502, description = "The webhook is stored, but is unreachable or has rejected the message"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `SetWebhook`.
 async fn set(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<WebhookTest>, ApiError> {
     let WebhookRequest { url } = json_body(body, r#"{"url": "https://ntfy.sh/TOPIC"}"#)?;
     let webhook = Webhook::from_url(&url).map_err(|reason| ErrorCode::InvalidArgument.because(reason))?;
@@ -69,32 +53,13 @@ async fn set(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<We
     send_test(&node, &[webhook], "the webhook is stored, but ").await
 }
 
-/// Removes the cluster's webhook, if there is one. The nodes' own settings stay in effect.
-#[utoipa::path(
-    delete,
-    path = "/webhook",
-    tag = "node",
-    responses(
-        (status = 204, description = "The cluster has no webhook"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `RemoveWebhook`.
 async fn remove(State(node): State<Arc<Node>>) -> Result<StatusCode, ApiError> {
     store(&node, None).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Sends a test message to the cluster's webhook and to this node's own.
-#[utoipa::path(
-    post,
-    path = "/webhook/test",
-    tag = "node",
-    responses(
-        (status = 200, description = "The receivers have accepted the message", body = WebhookTest),
-        (status = 409, description = "This node has no webhook"),
-        (status = 502, description = "A receiver is unreachable, or has rejected the message"),
-    )
-)]
+/// Serves `TestWebhook`.
 async fn test(State(node): State<Arc<Node>>) -> Result<Json<WebhookTest>, ApiError> {
     let webhooks = [Source::Node, Source::Cluster].map(|source| node.notifier().webhook(source));
     let webhooks = Vec::from_iter(webhooks.into_iter().flatten());

@@ -4,15 +4,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{DefaultBodyLimit, FromRequest as _, Request, State};
+use axum::extract::{FromRequest as _, Request, State};
 use axum::http::StatusCode;
 use axum::http::header::{HeaderMap, HeaderValue, SET_COOKIE};
 use axum::middleware::from_fn;
 use axum::response::IntoResponse;
 use axum::{Json, Router};
 use quorumfs_api::access::{LoginRequest, Permitted};
+use quorumfs_api::endpoints;
 use quorumfs_api::people::PasswordRequest;
 use quorumfs_metadata::people::People;
+use quorumfs_node_gateway::routes::Routes;
 
 use super::accounts::LOGIN_TIME;
 use super::passwords::Client;
@@ -22,8 +24,6 @@ use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::{ReceivedBody, json_body};
 use quorumfs_node_gateway::files::origin::reject_cross_site;
 use quorumfs_node_gateway::files::path::{display, joined};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 const BODY_BYTES_MAX: usize = 4 << 10;
 /// This route needs no authentication, so a client must not be able to hold a connection for hours by
@@ -31,29 +31,19 @@ const BODY_BYTES_MAX: usize = 4 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn routes(authorizer: Arc<Authorizer>) -> Router {
-    OpenApiRouter::new()
-        .routes(routes!(login, permission, logout))
-        .routes(routes!(choose_password))
-        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+    Routes::default()
+        .serve(endpoints::LogIn::ROUTE, login)
+        .serve(endpoints::GetLogin::ROUTE, permission)
+        .serve(endpoints::LogOut::ROUTE, logout)
+        .serve(endpoints::ChoosePassword::ROUTE, choose_password)
+        .with_body_limit(BODY_BYTES_MAX)
         .layer(from_fn(reject_cross_site))
         .with_state(authorizer)
-        .into()
+        .into_router()
 }
 
-/// Logs a browser in, with a token or with the name and the password of a user.
-#[utoipa::path(
-    post,
-    path = "/login",
-    tag = "tokens",
-    request_body = LoginRequest,
-    responses(
-        (status = 204, description = "The cookie is set"),
-        (status = 401, description = "The token is unknown, or the password is wrong"),
-        (status = 429, description = "Too many wrong passwords have come from this address"),
-        (status = 503, description = "The node is still starting, or needs a majority to check the token"),
-    )
-)]
-pub(crate) async fn login(
+/// Serves `LogIn`.
+async fn login(
     State(authorizer): State<Arc<Authorizer>>,
     request: Request,
 ) -> Result<impl IntoResponse, ApiError> {
@@ -80,20 +70,8 @@ async fn receive(request: Request) -> Result<(Client, ReceivedBody), ApiError> {
     Ok((client, body.map_err(|_| ApiError::body_timeout())?))
 }
 
-/// Sets a user's password, and logs the browser in. The user's other logins end.
-#[utoipa::path(
-    post,
-    path = "/login/password",
-    tag = "users",
-    request_body = PasswordRequest,
-    responses(
-        (status = 204, description = "The password and the cookie are set"),
-        (status = 401, description = "The link has ended, or the old password is wrong"),
-        (status = 429, description = "Too many wrong passwords have come from this address"),
-        (status = 503, description = "The node is still starting, or has no majority"),
-    )
-)]
-pub(crate) async fn choose_password(
+/// Serves `ChoosePassword`.
+async fn choose_password(
     State(authorizer): State<Arc<Authorizer>>,
     request: Request,
 ) -> Result<impl IntoResponse, ApiError> {
@@ -112,19 +90,8 @@ pub(crate) async fn choose_password(
     Ok(cookie(&authorizer, &login.to_string(), LOGIN_TIME))
 }
 
-/// Returns the permissions of the request's token.
-#[utoipa::path(
-    get,
-    path = "/login",
-    tag = "tokens",
-    responses(
-        (status = 200, description = "The token's scope and directory", body = Permitted),
-        (status = 401, description = "The token is missing or invalid"),
-        (status = 404, description = "Authentication is disabled on this node"),
-        (status = 503, description = "The node is still starting, or needs a majority to check the token"),
-    )
-)]
-pub(crate) async fn permission(
+/// Serves `GetLogin`.
+async fn permission(
     State(authorizer): State<Arc<Authorizer>>,
     mut headers: HeaderMap,
 ) -> Result<Json<Permitted>, ApiError> {
@@ -177,14 +144,8 @@ fn add_names(permitted: &mut Permitted, people: &People) {
     );
 }
 
-/// Logs a browser out by clearing its cookie.
-#[utoipa::path(
-    delete,
-    path = "/login",
-    tag = "tokens",
-    responses((status = 204, description = "The cookie is removed"))
-)]
-pub(crate) async fn logout(State(authorizer): State<Arc<Authorizer>>) -> impl IntoResponse {
+/// Serves `LogOut`.
+async fn logout(State(authorizer): State<Arc<Authorizer>>) -> impl IntoResponse {
     cookie(&authorizer, "", Duration::ZERO)
 }
 

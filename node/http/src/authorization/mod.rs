@@ -3,9 +3,8 @@
 //! A client authenticates with a TLS certificate or a token. The token is sent as
 //! `Authorization: Bearer TOKEN`, as the password of `Authorization: Basic`, or in the cookie that
 //! `POST /login` sets. A user's password is exchanged for a token ([`accounts`]).
-//! [`requirement_of`] determines the permission that a request needs, and the request is
-//! allowed if either credential grants it. The gateway then checks each file against the request's
-//! [`Rights`].
+//! The declaration of the request's [`Target`] gives the permission that it needs, and the request is allowed
+//! if either credential grants it. The gateway then checks each file against the request's [`Rights`].
 //!
 //! Token digests are stored in the replicated metadata, so a node accepts the tokens that it knows even
 //! without a quorum. It catches up with the leader before it rejects one as unknown. Those of users work only
@@ -13,8 +12,8 @@
 //!
 //! Each node also has a local admin token in its data directory, which is used to create the first tokens
 //! ([`own_token`]). With `--open`, no request needs a credential. S3 keys and share links are [`derived`]
-//! from tokens. The token of a backup job has no scope: it permits only the requests that [`is_for_job`]
-//! lists.
+//! from tokens. The token of a backup job has no scope: it permits only the endpoints that declare
+//! `backup_jobs`.
 
 pub(crate) mod accounts;
 pub(crate) mod derived;
@@ -54,7 +53,7 @@ use self::freshness::{Freshness, REVOCATION_DELAY_MAX};
 use self::own_token::OwnToken;
 use self::passwords::Passwords;
 use self::presented::{Basic, cookies};
-use self::requirement::{Requirement, endpoint_of, is_for_job, is_public, requirement_of};
+use self::requirement::{Requirement, Target, first_segment};
 use super::parts;
 use quorumfs_node_cluster::logging::RecentMessages;
 use quorumfs_node_gateway::connections::Requester;
@@ -429,7 +428,7 @@ impl Authorizer {
     fn require_unfenced(&self, request: &Request, id: TokenId) -> Result<(), ApiError> {
         let is_exempt = request.method().is_safe()
             || id == OwnToken::ID
-            || matches!(endpoint_of(request.uri()), "machines" | "contact-key");
+            || matches!(first_segment(request.uri().path()), "machines" | "contact-key");
         if let Some(machine) = machine_of(request.headers()).filter(|_| !is_exempt)
             && let view = self.view()?
             && view.is_machine_fenced(machine.id).map_err(unreadable)?
@@ -548,13 +547,14 @@ pub fn protected(mut router: Router, authorizer: Arc<Authorizer>) -> Router {
 
 /// Runs `request` if it passes [`check`], and gives every 401 a challenge.
 async fn respond(State(authorizer): State<Arc<Authorizer>>, request: Request, next: Next) -> Response {
+    let target = Target::of(&request);
     // Basic would put the browser's prompt over the node's pages, which have their own.
-    let challenge = if endpoint_of(request.uri()) == "dav" && !is_from_own_script(&request) {
+    let challenge = if matches!(target, Target::WebDav) && !is_from_own_script(&request) {
         BASIC_CHALLENGE
     } else {
         "Bearer"
     };
-    let mut response = check(authorizer, request, next).await.into_response();
+    let mut response = check(authorizer, target, request, next).await.into_response();
     if response.status() == StatusCode::UNAUTHORIZED {
         let headers = response.headers_mut();
         headers
@@ -564,18 +564,23 @@ async fn respond(State(authorizer): State<Arc<Authorizer>>, request: Request, ne
     response
 }
 
-async fn check(authorizer: Arc<Authorizer>, mut request: Request, next: Next) -> Result<Response, ApiError> {
+async fn check(
+    authorizer: Arc<Authorizer>,
+    target: Target,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, ApiError> {
     if needs_preflight(request.method())
         && cookies(request.headers(), COOKIE_NAME).next().is_none()
         && !authorizer.is_open()
     {
         request.extensions_mut().insert(OwnCredential);
     }
-    if is_public(endpoint_of(request.uri())) {
+    if target.is_public() {
         return Ok(next.run(request).await);
     }
     authorizer.prefer_valid_cookie(request.headers_mut());
-    if request.headers().contains_key(AUTHORIZATION) && depends_on_token(&authorizer, &request) {
+    if request.headers().contains_key(AUTHORIZATION) && depends_on_token(&authorizer, target, &request) {
         if accepted_role(&request).is_none() && !authorizer.is_open() {
             authorizer.exchange_password(&mut request).await?;
         }
@@ -584,7 +589,7 @@ async fn check(authorizer: Arc<Authorizer>, mut request: Request, next: Next) ->
     authorizer.note_machine(&request);
     // Even an open node must notice a job's token, because it selects the directory that is backed up.
     if let Some(job) = authorizer.backup_job(request.headers()) {
-        if !is_for_job(&job, request.method(), request.uri()) {
+        if !target.is_for_job(&job.name, &request) {
             let message = format!(
                 "the token of the backup job '{}' only reads snapshots and reports its runs",
                 job.name
@@ -597,7 +602,7 @@ async fn check(authorizer: Arc<Authorizer>, mut request: Request, next: Next) ->
     }
     if authorizer.is_open() {
         // The machine of a removed job must not run a new job with the same name.
-        if endpoint_of(request.uri()) == "backups"
+        if first_segment(request.uri().path()) == "backups"
             && let Ok(Some(token)) = request_token(request.headers())
             && token.id != OwnToken::ID
         {
@@ -606,9 +611,8 @@ async fn check(authorizer: Arc<Authorizer>, mut request: Request, next: Next) ->
         return run_as_owner(&authorizer, request, next).await;
     }
     // Parse paths and queries only after the client has authenticated.
-    let required = |request: &Request| requirement_of(request.method(), request.uri(), request.headers());
     if let Some(role) = accepted_role(&request)
-        && permission_of(role).covers(&required(&request)?)
+        && permission_of(role).covers(&target.requirement(&request)?)
     {
         if role == Role::Mount {
             request.extensions_mut().insert(MountCertificate);
@@ -636,7 +640,7 @@ async fn check(authorizer: Arc<Authorizer>, mut request: Request, next: Next) ->
     if let Some(Requester(requester)) = request.extensions().get() {
         let _ = requester.set(token.id.0);
     }
-    Permission::new(scope, &rights).require(&required(&request)?)?;
+    Permission::new(scope, &rights).require(&target.requirement(&request)?)?;
     authorizer.require_unfenced(&request, token.id)?;
     request.extensions_mut().insert(if token.id == OwnToken::ID {
         Caller::OwnToken
@@ -662,14 +666,14 @@ fn accepted_role(request: &Request) -> Option<Role> {
 /// Whether a token can affect the outcome of `request`. Even one that is not required selects the owner of
 /// new files, or the directory of a backup job. Monitoring and administration must not wait for a majority
 /// because of a token that they do not need.
-fn depends_on_token(authorizer: &Authorizer, request: &Request) -> bool {
+fn depends_on_token(authorizer: &Authorizer, target: Target, request: &Request) -> bool {
     let without_token = match accepted_role(request) {
         _ if authorizer.is_open() => Permission::everywhere(TokenScope::Admin),
         Some(role) => permission_of(role),
         None => return true,
     };
-    match requirement_of(request.method(), request.uri(), request.headers()) {
-        _ if matches!(endpoint_of(request.uri()), "backups" | "snapshots") => true,
+    match target.requirement(request) {
+        _ if matches!(first_segment(request.uri().path()), "backups" | "snapshots") => true,
         Ok(required @ (Requirement::Cluster(_) | Requirement::AllFiles(_) | Requirement::Tokens)) => {
             !without_token.covers(&required)
         }

@@ -1,8 +1,13 @@
-//! Maps an HTTP request to the permission that it requires. Performs no I/O.
+//! Turns the access that an endpoint declares into the permission that one request requires. Performs no I/O.
+//!
+//! Invariant: the router alone decides which endpoint a request is for. Only WebDAV, whose methods are not
+//! declared, has its rules here.
 
-use axum::http::{HeaderMap, Method, Uri};
+use axum::extract::{MatchedPath, Request};
+use axum::http::{Method, Uri};
+use quorumfs_api::access::Scope;
+use quorumfs_api::endpoints::{self, BackupJobs, RequiredAccess, Route};
 use quorumfs_metadata::TokenScope;
-use quorumfs_metadata::backups::JobSettings;
 use quorumfs_proto::Name;
 
 use quorumfs_node_gateway::dav::destination;
@@ -10,10 +15,19 @@ use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::names_of;
 use quorumfs_node_gateway::rest::list::listed_directory;
 
+/// What the router has found for a request.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Target {
+    Declared(&'static Route),
+    WebDav,
+    /// No endpoint has this path and method. The request needs this access to be told so.
+    Unserved(RequiredAccess),
+}
+
 /// The permission that a request requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Requirement {
-    /// Nothing: see [`is_public`].
+    /// Nothing.
     Nothing,
     /// A scope on this file or directory.
     Files(TokenScope, Vec<Name>),
@@ -28,104 +42,114 @@ pub(super) enum Requirement {
     Tokens,
 }
 
-/// Whether an endpoint, identified by its first path segment, needs no token: it exposes no stored data, or
-/// does its own authentication.
-pub(crate) fn is_public(endpoint: &str) -> bool {
-    matches!(
-        endpoint,
-        // The pages and the OpenAPI document are static. The last two endpoints check the cluster secret.
-        "" | "assets"
-            | "backup-authority"
-            | "browse"
-            | "healthz"
-            | "readyz"
-            | "openapi.json"
-            | "login"
-            | "s3-credentials"
-            | "shared"
-            | "replicate"
-            | "delete-content"
-    )
-}
-
-/// Returns the first segment of the path.
-pub(super) fn endpoint_of(uri: &Uri) -> &str {
-    let path = uri.path().trim_start_matches('/');
-    path.split('/').next().unwrap_or_default()
-}
-
-/// Returns the permission that a request requires. `headers` supplies the destination of a WebDAV COPY or
-/// MOVE.
-///
-/// # Errors
-/// 400 if the path is invalid.
-pub(super) fn requirement_of(
-    method: &Method,
-    uri: &Uri,
-    headers: &HeaderMap,
-) -> Result<Requirement, ApiError> {
-    let is_read = matches!(*method, Method::GET | Method::HEAD);
-    let scope = |to_change| if is_read { TokenScope::Read } else { to_change };
-    Ok(match endpoint_of(uri) {
-        free if is_public(free) => Requirement::Nothing,
-        "upload" if method == Method::DELETE => Requirement::Files(TokenScope::Write, parent_of(uri)?),
-        "upload" | "download" | "restore" => Requirement::Files(scope(TokenScope::Write), names_of(uri)?),
-        "dav" => match method.as_str() {
-            "GET" | "HEAD" | "OPTIONS" | "PROPFIND" => {
-                Requirement::FilesInAnyForm(TokenScope::Read, names_of(uri)?)
-            }
-            "DELETE" => Requirement::FilesInAnyForm(TokenScope::Write, parent_of(uri)?),
-            "COPY" | "MOVE" => {
-                let to = destination(headers)?.unwrap_or_default();
-                Requirement::FilesInAnyForm(TokenScope::Write, common(&names_of(uri)?, &to))
-            }
-            _ => Requirement::FilesInAnyForm(TokenScope::Write, names_of(uri)?),
-        },
-        "archive" | "copies" | "quotas" | "shares" | "usage" | "versions" => {
-            Requirement::Files(TokenScope::Read, names_of(uri)?)
+impl Target {
+    /// Returns the target of a request that has passed the router.
+    pub(super) fn of(request: &Request) -> Target {
+        let pattern = request.extensions().get().map(MatchedPath::as_str);
+        let method = request.method().as_str();
+        match pattern.and_then(|pattern| endpoints::routes().find(|route| route.serves(method, pattern))) {
+            Some(route) => Target::Declared(route),
+            None if first_segment(request.uri().path()) == "dav" => Target::WebDav,
+            None => Target::Unserved(access_to_unserved(request)),
         }
-        "quota" => Requirement::Files(scope(TokenScope::Admin), names_of(uri)?),
-        "files" => Requirement::Files(
-            TokenScope::Read,
-            listed_directory(uri.query().unwrap_or_default())?,
-        ),
-        "snapshots" if reads_backup(method, uri) && uri.path().matches('/').count() > 2 => {
-            Requirement::AllFiles(TokenScope::Read)
-        }
-        "snapshots" if is_read && uri.path().matches('/').count() <= 2 => {
-            Requirement::Cluster(TokenScope::Read)
-        }
-        "snapshots" | "snapshot-exclusions" | "snapshot-purge" | "scopes" => {
-            Requirement::AllFiles(scope(TokenScope::Admin))
-        }
-        "tokens" if uri.path().matches('/').count() <= 2 => Requirement::Tokens,
-        "tokens" | "invitations" | "certificates" | "thefts" | "machines" | "restores" | "webhook"
-        | "users" | "groups" => Requirement::Cluster(TokenScope::Admin),
-        _ => Requirement::Cluster(scope(TokenScope::Admin)),
-    })
-}
+    }
 
-/// Whether the request reads a snapshot for a backup. A request for data has a body, and so uses POST.
-fn reads_backup(method: &Method, uri: &Uri) -> bool {
-    matches!(
-        (method.as_str(), &Vec::from_iter(uri.path().split('/'))[..]),
-        ("GET", ["", "snapshots", _] | ["", "snapshots", _, "listing"])
-            | ("POST", ["", "snapshots", _, "fetch"])
-    )
-}
+    /// Returns the access that the request needs, unless it is for WebDAV.
+    fn access(self) -> Option<RequiredAccess> {
+        match self {
+            Target::Declared(route) => Some(route.requires),
+            Target::WebDav => None,
+            Target::Unserved(access) => Some(access),
+        }
+    }
 
-/// Whether the token of `job` permits a request. The handlers that read snapshots confine it to the job's
-/// directory.
-pub(super) fn is_for_job(job: &JobSettings, method: &Method, uri: &Uri) -> bool {
-    match (method.as_str(), &Vec::from_iter(uri.path().split('/'))[..]) {
-        ("GET", ["", "backups", name])
-        | ("POST", ["", "backups", name, "begin" | "finish" | "verification"]) => *name == job.name,
-        _ => reads_backup(method, uri),
+    /// Whether the request needs no credential.
+    pub(super) fn is_public(self) -> bool {
+        self.access() == Some(RequiredAccess::Public)
+    }
+
+    /// Returns the permission that `request` requires.
+    ///
+    /// # Errors
+    /// 400 if its path is invalid.
+    pub(super) fn requirement(self, request: &Request) -> Result<Requirement, ApiError> {
+        let Some(access) = self.access() else {
+            return webdav_requirement(request);
+        };
+        let uri = request.uri();
+        Ok(match access {
+            RequiredAccess::Public => Requirement::Nothing,
+            RequiredAccess::ListedDirectory(scope) => Requirement::Files(
+                token_scope(scope),
+                listed_directory(uri.query().unwrap_or_default())?,
+            ),
+            RequiredAccess::Path(scope) => Requirement::Files(token_scope(scope), names_of(uri)?),
+            RequiredAccess::Parent(scope) => Requirement::Files(token_scope(scope), parent_of(uri)?),
+            RequiredAccess::Tokens => Requirement::Tokens,
+            RequiredAccess::Cluster(scope) => Requirement::Cluster(token_scope(scope)),
+            RequiredAccess::AllFiles(scope) => Requirement::AllFiles(token_scope(scope)),
+        })
+    }
+
+    /// Whether the token of the backup job with this `name` permits `request`.
+    pub(super) fn is_for_job(self, name: &str, request: &Request) -> bool {
+        match self {
+            Target::Declared(route) if route.has_method(request.method().as_str()) => match route.backup_jobs
+            {
+                BackupJobs::Refused => false,
+                BackupJobs::Named => request.uri().path().split('/').nth(2) == Some(name),
+                BackupJobs::All => true,
+            },
+            _ => false,
+        }
     }
 }
 
-/// Returns the parent directory, on which a removal requires permission. Otherwise a token could delete and
-/// recreate its own directory to escape the quota and change the owner.
+/// Returns the first segment of a path.
+pub(super) fn first_segment(path: &str) -> &str {
+    path.trim_start_matches('/').split('/').next().unwrap_or_default()
+}
+
+/// Returns the access that a request needs for a 404 or a 405: the most that any endpoint with the same first
+/// segment requires. A client that mistypes a request which it may send thus usually learns of its mistake, and
+/// no client learns about endpoints that are closed to it.
+fn access_to_unserved(request: &Request) -> RequiredAccess {
+    let segment = first_segment(request.uri().path());
+    let related = endpoints::routes().filter(|route| first_segment(route.path) == segment);
+    let most = related.map(|route| route.requires).max();
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+    match most.unwrap_or(RequiredAccess::Cluster(Scope::Read)) {
+        RequiredAccess::Path(Scope::Read) if !is_read => RequiredAccess::Path(Scope::Write),
+        RequiredAccess::Cluster(Scope::Read) if !is_read => RequiredAccess::Cluster(Scope::Admin),
+        access => access,
+    }
+}
+
+fn webdav_requirement(request: &Request) -> Result<Requirement, ApiError> {
+    let uri = request.uri();
+    Ok(match request.method().as_str() {
+        "GET" | "HEAD" | "OPTIONS" | "PROPFIND" => {
+            Requirement::FilesInAnyForm(TokenScope::Read, names_of(uri)?)
+        }
+        "DELETE" => Requirement::FilesInAnyForm(TokenScope::Write, parent_of(uri)?),
+        "COPY" | "MOVE" => {
+            let to = destination(request.headers())?.unwrap_or_default();
+            Requirement::FilesInAnyForm(TokenScope::Write, common(&names_of(uri)?, &to))
+        }
+        _ => Requirement::FilesInAnyForm(TokenScope::Write, names_of(uri)?),
+    })
+}
+
+/// Returns a scope of the API as the metadata stores it.
+pub(crate) fn token_scope(scope: Scope) -> TokenScope {
+    match scope {
+        Scope::Read => TokenScope::Read,
+        Scope::Write => TokenScope::Write,
+        Scope::Admin => TokenScope::Admin,
+    }
+}
+
+/// Returns the parent directory, on which a removal requires permission: see [`RequiredAccess::Parent`].
 fn parent_of(uri: &Uri) -> Result<Vec<Name>, ApiError> {
     let mut names = names_of(uri)?;
     names.pop();
@@ -140,7 +164,50 @@ fn common(one: &[Name], other: &[Name]) -> Vec<Name> {
 
 #[cfg(test)]
 mod tests {
+    use axum::Router;
+    use axum::body::Body;
+    use axum::http::HeaderMap;
+    use axum::routing::any;
+    use std::collections::BTreeSet;
+    use std::sync::LazyLock;
+    use tower::ServiceExt as _;
+
     use super::*;
+
+    /// Has the patterns of all routes, and responds with the target that it finds.
+    static ROUTER: LazyLock<Router> = LazyLock::new(|| {
+        async fn report(request: Request) -> axum::Extension<Target> {
+            axum::Extension(Target::of(&request))
+        }
+        let patterns: BTreeSet<String> = endpoints::routes().flat_map(Route::patterns).collect();
+        let router = Router::new().fallback(report);
+        patterns
+            .iter()
+            .fold(router, |router, pattern| router.route(pattern, any(report)))
+    });
+
+    fn request(method: &Method, uri: &Uri, headers: &HeaderMap) -> Request {
+        let mut request = Request::builder()
+            .method(method)
+            .uri(uri)
+            .body(Body::empty())
+            .unwrap();
+        *request.headers_mut() = headers.clone();
+        request
+    }
+
+    fn target_of(method: &Method, uri: &Uri) -> Target {
+        let routed = ROUTER.clone().oneshot(request(method, uri, &HeaderMap::new()));
+        *futures::executor::block_on(routed)
+            .unwrap()
+            .extensions()
+            .get()
+            .unwrap()
+    }
+
+    fn requirement_of(method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<Requirement, ApiError> {
+        target_of(method, uri).requirement(&request(method, uri, headers))
+    }
 
     fn of(method: Method, uri: &str) -> Requirement {
         requirement_of(&method, &uri.parse().unwrap(), &HeaderMap::new()).unwrap()
@@ -195,6 +262,49 @@ mod tests {
         assert_eq!(of(Method::DELETE, "/mounts/1f"), Requirement::Cluster(Admin));
         assert_eq!(of(Method::POST, "/mounts/1f/fence"), Requirement::Cluster(Admin));
         assert_eq!(of(Method::POST, "/what/is/new"), Requirement::Cluster(Admin));
+    }
+
+    #[test]
+    fn unserved_requests_require_as_much_as_related_endpoints() {
+        use TokenScope::{Admin, Read, Write};
+        for (method, uri, expected) in [
+            (Method::POST, "/healthz", Requirement::Nothing),
+            (Method::OPTIONS, "/", Requirement::Nothing),
+            (Method::GET, "/nowhere", Requirement::Cluster(Read)),
+            (Method::POST, "/status", Requirement::Cluster(Admin)),
+            (Method::GET, "/users/anna/secrets", Requirement::Cluster(Admin)),
+            (Method::GET, "//users", Requirement::Cluster(Admin)),
+            (Method::GET, "/tokens/1", Requirement::Cluster(Admin)),
+            (Method::GET, "/snapshots/a/new", Requirement::AllFiles(Admin)),
+            (
+                Method::PUT,
+                "/download/a",
+                Requirement::Files(Write, names(&["a"])),
+            ),
+        ] {
+            assert_eq!(of(method, uri), expected, "{uri}");
+        }
+    }
+
+    #[test]
+    fn a_job_reads_snapshots_and_reports_its_own_runs() {
+        for (method, uri, expected) in [
+            (Method::GET, "/backups/nightly", true),
+            (Method::POST, "/backups/nightly/begin", true),
+            (Method::POST, "/snapshots/a/fetch", true),
+            (Method::POST, "/backups/other/begin", false),
+            (Method::DELETE, "/backups/nightly", false),
+            (Method::GET, "/snapshots/a/stream", false),
+            (Method::GET, "/dav/nightly", false),
+        ] {
+            let uri = uri.parse().unwrap();
+            let request = request(&method, &uri, &HeaderMap::new());
+            assert_eq!(
+                target_of(&method, &uri).is_for_job("nightly", &request),
+                expected,
+                "{uri}"
+            );
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::people::{GroupRequest, GroupView, NewGroup};
 use quorumfs_metadata::people::{Group, People};
 use quorumfs_node_gateway::files::Gateway;
@@ -14,7 +14,6 @@ use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_node_shared::node::Node;
 use quorumfs_node_shared::people::{rules, update};
-use utoipa_axum::routes;
 
 use super::{begin_addition, end_links_beyond_reach, id_or_new};
 use crate::admin::leader::confirmed_view;
@@ -23,35 +22,20 @@ use crate::admin::{RequestBody, Routes, parts};
 use crate::people::{group_view, saved};
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list, add))
-        .routes(routes!(remove))
-        .routes(routes!(join, leave))
+    Routes::default()
+        .serve(endpoints::ListGroups::ROUTE, list)
+        .serve(endpoints::AddGroup::ROUTE, add)
+        .serve(endpoints::RemoveGroup::ROUTE, remove)
+        .serve(endpoints::JoinGroup::ROUTE, join)
+        .serve(endpoints::LeaveGroup::ROUTE, leave)
 }
 
-/// Returns the groups.
-#[utoipa::path(
-    get,
-    path = "/groups",
-    tag = "users",
-    responses((status = 200, description = "The groups, by name", body = Vec<GroupView>), errors::NoLeader)
-)]
+/// Serves `ListGroups`.
 async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<GroupView>>, ApiError> {
     Ok(Json(saved(&confirmed_view(parts(&node)?).await?.people()).groups))
 }
 
-/// Adds a group, with a team folder that is closed to others.
-#[utoipa::path(
-    post,
-    path = "/groups",
-    tag = "users",
-    request_body = GroupRequest,
-    responses(
-        (status = 201, description = "The group", body = NewGroup),
-        (status = 409, description = "The name, the ID or the directory belongs to somebody else"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `AddGroup`.
 async fn add(
     State(node): State<Arc<Node>>,
     Extension(gateway): Extension<Gateway>,
@@ -97,18 +81,7 @@ async fn add(
     Ok((StatusCode::CREATED, Json(NewGroup { warning, group })))
 }
 
-/// Removes a group. Its members lose the team folder, whose files stay.
-#[utoipa::path(
-    delete,
-    path = "/groups/{name}",
-    tag = "users",
-    params(("name" = String, Path, description = "The group")),
-    responses(
-        (status = 204, description = "The group was removed"),
-        (status = 404, description = "There is no such group"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `RemoveGroup`.
 async fn remove(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
     let parts = parts(&node)?;
     rules::group(&confirmed_view(parts).await?.people(), &name)?;
@@ -121,18 +94,7 @@ async fn remove(State(node): State<Arc<Node>>, Path(name): Path<String>) -> Resu
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Makes a user a member of a group.
-#[utoipa::path(
-    put,
-    path = "/groups/{name}/members/{user}",
-    tag = "users",
-    params(("name" = String, Path, description = "The group"), ("user" = String, Path, description = "The user")),
-    responses(
-        (status = 204, description = "The user is a member"),
-        (status = 404, description = "The group or the user does not exist"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `JoinGroup`.
 async fn join(
     State(node): State<Arc<Node>>,
     Path((name, user)): Path<(String, String)>,
@@ -146,19 +108,7 @@ async fn join(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Takes a user out of a group. That ends the user's access to the team folder, also through mounts and
-/// links.
-#[utoipa::path(
-    delete,
-    path = "/groups/{name}/members/{user}",
-    tag = "users",
-    params(("name" = String, Path, description = "The group"), ("user" = String, Path, description = "The user")),
-    responses(
-        (status = 204, description = "The user is not a member"),
-        (status = 404, description = "The group or the user does not exist"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `LeaveGroup`.
 async fn leave(
     State(node): State<Arc<Node>>,
     Path((name, user)): Path<(String, String)>,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::people::{SavedPeople, SavedUser};
 use quorumfs_metadata::LogBody;
 use quorumfs_metadata::people::{Group, Holding, Password, People, User};
@@ -22,8 +22,6 @@ use quorumfs_node_shared::people::{rules, update};
 use quorumfs_node_shared::token_text::TokenText;
 use quorumfs_proto::scope::Owner;
 use tokio::sync::{Mutex, MutexGuard};
-use utoipa_axum::router::UtoipaMethodRouterExt as _;
-use utoipa_axum::routes;
 
 use super::leader::{call_leader, confirmed_view};
 use super::token_views::live_links;
@@ -35,11 +33,11 @@ use crate::people::user_view;
 const SAVED_BYTES_MAX: usize = 1 << 20;
 
 pub(super) fn routes() -> super::Routes {
-    let limit = axum::extract::DefaultBodyLimit::max(SAVED_BYTES_MAX);
-    super::Routes::new()
-        .merge(users::routes())
-        .merge(groups::routes())
-        .routes(routes!(restore).layer(limit))
+    users::routes().merge(groups::routes()).serve_up_to(
+        endpoints::RestorePeople::ROUTE,
+        restore,
+        SAVED_BYTES_MAX,
+    )
 }
 
 /// Returns the present users and groups, and the turn to add one. Two requests would choose the same ID.
@@ -118,19 +116,7 @@ fn new_user(saved: &SavedUser) -> Result<User, ApiError> {
     })
 }
 
-/// Adds the users and groups of a backup, without passwords. Their directories are not changed.
-#[utoipa::path(
-    put,
-    path = "/restores/people",
-    tag = "snapshots",
-    request_body = SavedPeople,
-    responses(
-        (status = 204, description = "They all exist"),
-        (status = 404, description = "A user is a member of an unknown group"),
-        (status = 409, description = "Somebody else has one of the names or IDs, so none was added"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `RestorePeople`.
 async fn restore(State(node): State<Arc<Node>>, body: RequestBody) -> Result<StatusCode, ApiError> {
     let saved: SavedPeople = json_body(body, r#"{"users": [], "groups": []}"#)?;
     let parts = parts(&node)?;

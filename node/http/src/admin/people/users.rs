@@ -7,7 +7,7 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::{Extension, Json};
-use quorumfs_api::errors;
+use quorumfs_api::endpoints;
 use quorumfs_api::people::{PasswordLink, RemovalQuery, RemovedUser, SavedUser, UserRequest, UserView};
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::people::{Password, People, User};
@@ -20,7 +20,6 @@ use quorumfs_node_shared::node::Node;
 use quorumfs_node_shared::people::{rules, update};
 use quorumfs_node_shared::token_text::TokenText;
 use quorumfs_proto::Attributes;
-use utoipa_axum::routes;
 
 use super::{begin_addition, end_links_beyond_reach, id_or_new, new_user};
 use crate::admin::leader::confirmed_view;
@@ -33,19 +32,14 @@ use crate::authorization::accounts::{PASSWORD_LINK_TIME, has_link};
 use crate::people::user_view;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .routes(routes!(list, add))
-        .routes(routes!(remove))
-        .routes(routes!(reset_password))
+    Routes::default()
+        .serve(endpoints::ListUsers::ROUTE, list)
+        .serve(endpoints::AddUser::ROUTE, add)
+        .serve(endpoints::RemoveUser::ROUTE, remove)
+        .serve(endpoints::ResetPassword::ROUTE, reset_password)
 }
 
-/// Returns the users.
-#[utoipa::path(
-    get,
-    path = "/users",
-    tag = "users",
-    responses((status = 200, description = "The users, by name", body = Vec<UserView>), errors::NoLeader)
-)]
+/// Serves `ListUsers`.
 async fn list(State(node): State<Arc<Node>>) -> Result<Json<Vec<UserView>>, ApiError> {
     let view = confirmed_view(parts(&node)?).await?;
     let all = blocking(move || {
@@ -72,19 +66,7 @@ fn describe(view: &View, name: &str, user: &User) -> Result<UserView, Failure> {
     })
 }
 
-/// Adds a user, with a home that is closed to others.
-#[utoipa::path(
-    post,
-    path = "/users",
-    tag = "users",
-    request_body = UserRequest,
-    responses(
-        (status = 201, description = "The link with which the user chooses a password", body = PasswordLink),
-        (status = 404, description = "A group does not exist"),
-        (status = 409, description = "The name, the ID or the home belongs to somebody else"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `AddUser`.
 async fn add(
     State(node): State<Arc<Node>>,
     Extension(authorizer): Extension<Arc<Authorizer>>,
@@ -177,18 +159,7 @@ async fn issue_link(
     })
 }
 
-/// Ends a user's password and logins, and returns the link for choosing another.
-#[utoipa::path(
-    post,
-    path = "/users/{name}/password",
-    tag = "users",
-    params(("name" = String, Path, description = "The user")),
-    responses(
-        (status = 200, description = "The link", body = PasswordLink),
-        (status = 404, description = "There is no such user"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `ResetPassword`.
 async fn reset_password(
     State(node): State<Arc<Node>>,
     Extension(authorizer): Extension<Arc<Authorizer>>,
@@ -201,19 +172,7 @@ async fn reset_password(
     link.await.map(Json)
 }
 
-/// Removes a user, whose password, tokens, S3 keys, links and mounts end. The files stay.
-#[utoipa::path(
-    delete,
-    path = "/users/{name}",
-    tag = "users",
-    params(("name" = String, Path, description = "The user"), RemovalQuery),
-    responses(
-        (status = 200, description = "What has ended", body = RemovedUser),
-        (status = 400, description = "A parameter is invalid"),
-        (status = 404, description = "One of the users does not exist"),
-        errors::NoLeader,
-    )
-)]
+/// Serves `RemoveUser`.
 async fn remove(
     State(node): State<Arc<Node>>,
     Path(name): Path<String>,

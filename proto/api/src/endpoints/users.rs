@@ -1,0 +1,128 @@
+//! The endpoints of users and groups.
+
+use super::declaration::endpoints;
+use super::description::NO_LEADER;
+use crate::people::{
+    GroupRequest, GroupView, NewGroup, PasswordLink, PasswordRequest, RemovedUser, UserRequest, UserView,
+};
+
+endpoints! {
+    tag: "users";
+
+    /// Returns the groups.
+    ListGroups {
+        route: Get "/groups",
+        requires: Cluster(Admin),
+        response: Vec<GroupView>,
+        statuses: [200 => "The groups, by name", NO_LEADER],
+    }
+
+    /// Adds a group, with a team folder that is closed to others.
+    AddGroup<'a> {
+        route: Post "/groups",
+        requires: Cluster(Admin),
+        body: &'a GroupRequest,
+        response: NewGroup,
+        statuses: [
+            201 => "The group",
+            409 => "The name, the ID or the directory belongs to somebody else",
+            NO_LEADER,
+        ],
+    }
+
+    /// Removes a group. Its members lose the team folder, whose files stay.
+    RemoveGroup<'a> {
+        route: Delete "/groups/{name}",
+        requires: Cluster(Admin),
+        parameters: { name: &'a str = "The group" },
+        statuses: [204 => "The group was removed", 404 => "There is no such group", NO_LEADER],
+    }
+
+    /// Makes a user a member of a group.
+    JoinGroup<'a> {
+        route: Put "/groups/{name}/members/{user}",
+        requires: Cluster(Admin),
+        parameters: {
+            name: &'a str = "The group",
+            user: &'a str = "The user",
+        },
+        statuses: [204 => "The user is a member", 404 => "The group or the user does not exist", NO_LEADER],
+    }
+
+    /// Takes a user out of a group. That ends the user's access to the team folder, also through mounts and
+    /// links.
+    LeaveGroup<'a> {
+        route: Delete "/groups/{name}/members/{user}",
+        requires: Cluster(Admin),
+        parameters: {
+            name: &'a str = "The group",
+            user: &'a str = "The user",
+        },
+        statuses: [
+            204 => "The user is not a member",
+            404 => "The group or the user does not exist",
+            NO_LEADER,
+        ],
+    }
+
+    /// Returns the users.
+    ListUsers {
+        route: Get "/users",
+        requires: Cluster(Admin),
+        response: Vec<UserView>,
+        statuses: [200 => "The users, by name", NO_LEADER],
+    }
+
+    /// Adds a user, with a home that is closed to others.
+    AddUser<'a> {
+        route: Post "/users",
+        requires: Cluster(Admin),
+        body: &'a UserRequest,
+        response: PasswordLink,
+        statuses: [
+            201 => "The link with which the user chooses a password",
+            404 => "A group does not exist",
+            409 => "The name, the ID or the home belongs to somebody else",
+            NO_LEADER,
+        ],
+    }
+
+    /// Ends a user's password and logins, and returns the link for choosing another.
+    ResetPassword<'a> {
+        route: Post "/users/{name}/password",
+        requires: Cluster(Admin),
+        parameters: { name: &'a str = "The user" },
+        response: PasswordLink,
+        statuses: [200 => "The link", 404 => "There is no such user", NO_LEADER],
+    }
+
+    /// Removes a user, whose password, tokens, S3 keys, links and mounts end. The files stay.
+    RemoveUser<'a> {
+        route: Delete "/users/{name}",
+        requires: Cluster(Admin),
+        parameters: {
+            name: &'a str = "The user",
+            links_to: Option<&'a str> = "The user who takes over the share links to the folders that both reach.",
+        },
+        response: RemovedUser,
+        statuses: [
+            200 => "What has ended",
+            400 => "A parameter is invalid",
+            404 => "One of the users does not exist",
+            NO_LEADER,
+        ],
+    }
+
+    /// Sets a user's password, and logs the browser in. The user's other logins end.
+    ChoosePassword<'a> {
+        route: Post "/login/password",
+        requires: Public,
+        body: &'a PasswordRequest,
+        statuses: [
+            204 => "The password and the cookie are set",
+            401 => "The link has ended, or the old password is wrong",
+            429 => "Too many wrong passwords have come from this address",
+            503 => "The node is still starting, or has no majority",
+        ],
+    }
+}
