@@ -3,9 +3,11 @@
 use itertools::Itertools as _;
 use jiff::Timestamp;
 use quorumfs_api::access::{CredentialView, LINK_SCOPE, PASSWORD_SCOPE, TokenView};
+use quorumfs_api::endpoints::{
+    GetMembership, GetStatus, ListCertificates, ListInvitations, ListTokens, Request,
+};
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::identities::{CertificateView, InvitationView};
-use quorumfs_api::membership::MembershipView;
-use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::{Node, unless};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::{operands, printable, say_aside};
@@ -61,8 +63,11 @@ pub fn short_key(key: &str) -> &str {
 }
 
 /// Gets a list that a cluster without TLS does not have.
-pub fn optional_list<T: serde::de::DeserializeOwned>(node: &Node, path: &str) -> anyhow::Result<Vec<T>> {
-    Ok(unless("no_authority", node.get(path))?.unwrap_or_default())
+pub fn optional_list<T: serde::de::DeserializeOwned>(
+    node: &Node,
+    request: impl Request<Response = Vec<T>>,
+) -> anyhow::Result<Vec<T>> {
+    Ok(unless(ErrorCode::NoAuthority, node.call(request))?.unwrap_or_default())
 }
 
 /// Describes what the token permits, such as `write /projects as 1000:1000`.
@@ -140,9 +145,9 @@ pub fn of_invitation(invitation: &InvitationView) -> Credential {
 
 /// Returns the tokens, backup jobs, certificates that are not revoked, and open invitations for nodes.
 pub fn all(node: &Node) -> anyhow::Result<Vec<Credential>> {
-    let tokens: Vec<TokenView> = node.get("/tokens")?;
-    let certificates: Vec<CertificateView> = optional_list(node, "/certificates")?;
-    let mut invitations: Vec<InvitationView> = optional_list(node, "/invitations")?;
+    let tokens = node.call(ListTokens)?;
+    let certificates = optional_list(node, ListCertificates)?;
+    let mut invitations = optional_list(node, ListInvitations)?;
     invitations.retain(|invitation| invitation.state == "open" && invitation.token.is_none());
     let certificates = certificates.iter().filter(|certificate| !certificate.revoked);
     Ok(tokens
@@ -171,14 +176,14 @@ pub fn created_through(node: &Node, ids: &[&str]) -> anyhow::Result<Vec<String>>
 }
 
 /// Runs `revoke`, and then names what the tokens or keys in `ids` have created.
-pub fn revoke_and_report(
+pub fn revoke_and_report<T>(
     node: &Node,
     ids: &[&str],
-    revoke: impl FnOnce() -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
+    revoke: impl FnOnce() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     // The command may be revoking its own credential.
     let before = created_through(node, ids);
-    revoke()?;
+    let result = revoke()?;
     match created_through(node, ids).or(before) {
         Ok(lines) if lines.is_empty() => {}
         Ok(lines) => say_aside!(
@@ -187,7 +192,7 @@ pub fn revoke_and_report(
         ),
         Err(error) => say_aside!("cannot list what was created through it: {error:#}"),
     }
-    Ok(())
+    Ok(result)
 }
 
 /// Lists everything through which a thief could still have access. What was created `since` the theft comes
@@ -211,13 +216,9 @@ pub fn to_check(node: &Node, since: Option<Timestamp>) -> anyhow::Result<Vec<Str
             found.line()
         )
     };
-    let members = node.get::<MembershipView>("/membership")?.members.into_iter();
+    let members = node.call(GetMembership)?.members.into_iter();
     let members = members.map(|member| format!("node {} at {}", member.slot, member.grpc_address));
-    let buckets = node
-        .get::<StatusReport>("/status")?
-        .public_buckets
-        .into_iter()
-        .flatten();
+    let buckets = node.call(GetStatus)?.public_buckets.into_iter().flatten();
     let buckets = buckets.map(|bucket| {
         printable(&format!(
             "the public bucket /{}: `quorumfs public remove {}`",

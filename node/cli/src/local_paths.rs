@@ -16,7 +16,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::ensure;
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::files::FileEntry;
+use quorumfs_api_client::files;
 use quorumfs_api_client::files::is_or_was_there;
 use quorumfs_api_client::{Node, unless};
 use quorumfs_local::output::say_aside;
@@ -172,7 +174,7 @@ impl Mount {
             let found = self.point.join(&entry.path).symlink_metadata();
             found.is_ok_and(|found| entry.inode == found.ino())
         };
-        let first = unless("not_permitted", node.get::<Vec<_>>("/files?dir=&limit=1"))?;
+        let first = unless(ErrorCode::NotPermitted, node.call(files::first_entry(b"")))?;
         Ok(first.is_some_and(|first| first.iter().all(is_here)))
     }
 

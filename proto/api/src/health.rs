@@ -253,7 +253,7 @@ pub enum HealthState {
 }
 
 /// The response to `GET /healthz` while the process serves requests.
-#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Alive {
     /// Always true while the process serves requests.
     pub alive: bool,

@@ -6,39 +6,48 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use itertools::Itertools as _;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
-use quorumfs_api::errors::ErrorBody;
-use quorumfs_api::status::StatusReport;
+
+use quorumfs_api::endpoints::{CheckAlive, CheckReady, Encoded, GetStatus, ListFiles, Request, Upload};
+use quorumfs_api::errors::{ErrorBody, ErrorCode};
 use quorumfs_flow::RESOLVER;
 use quorumfs_local::joined_mounts;
-use quorumfs_local::output::{printable, say, say_aside};
+use quorumfs_local::output::{printable, say_aside};
 use quorumfs_local::settings::{DEFAULT_FILE, Settings};
 use reqwest::blocking::{Body, Client, RequestBuilder, Response};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
-use reqwest::header::HeaderMap;
+use reqwest::header::{CONTENT_TYPE, HeaderMap};
 use reqwest::{Certificate, Method, StatusCode};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 
 use crate::connection::{Connection, Identity};
+use crate::reply::Reply;
+use crate::request::{target_of, webdav_target};
 
 /// By default, only connecting has a timeout. A request, such as a file transfer or a node removal, can take
 /// arbitrarily long.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-const UNPARSABLE: &str =
-    "cannot parse the node's response; check that the node and this command have compatible versions";
 const DEFAULT_ADDRESS: &str = "localhost:8081";
 
-/// The bytes to percent-encode in a path: all except slashes and the unreserved characters of RFC 3986,
-/// section 2.3.
-const PATH: &AsciiSet = &NON_ALPHANUMERIC
-    .remove(b'-')
-    .remove(b'.')
-    .remove(b'_')
-    .remove(b'~')
-    .remove(b'/');
+/// The node's hints for these errors describe HTTP requests, so the command has its own advice.
+const OWN_HINTS: [(ErrorCode, &str); 4] = [
+    (
+        ErrorCode::TokenRequired,
+        "use --token-file FILE or set QUORUMFS_TOKEN; on a node, root can use admin-token in the data directory",
+    ),
+    (
+        ErrorCode::TokenRefused,
+        "run `quorumfs token create` as root on a node to get a token that all nodes accept",
+    ),
+    (
+        ErrorCode::HttpsRequired,
+        "pass the cluster's CA certificate with --tls-ca FILE",
+    ),
+    (
+        ErrorCode::NoSuchEndpoint,
+        "the node is probably older than this command; `quorumfs status` shows the versions to upgrade",
+    ),
+];
 
 /// The body of an error response.
 #[derive(Debug)]
@@ -46,21 +55,8 @@ struct ErrorResponse(ErrorBody);
 
 impl std::fmt::Display for ErrorResponse {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let hint = match self.0.code.as_str() {
-            // The node's hints for these errors describe HTTP requests, so replace them with command-line
-            // advice.
-            "token_required" => Some(
-                "use --token-file FILE or set QUORUMFS_TOKEN; on a node, root can use admin-token in the data directory",
-            ),
-            "token_refused" => {
-                Some("run `quorumfs token create` as root on a node to get a token that all nodes accept")
-            }
-            "https_required" => Some("pass the cluster's CA certificate with --tls-ca FILE"),
-            "no_such_endpoint" => Some(
-                "the node is probably older than this command; `quorumfs status` shows the versions to upgrade",
-            ),
-            _ => self.0.hint.as_deref(),
-        };
+        let own = OWN_HINTS.iter().find(|(code, _)| self.0.has_code(*code));
+        let hint = own.map(|(_, hint)| *hint).or(self.0.hint.as_deref());
         f.write_str(&printable(&self.0.message))?;
         hint.map_or(Ok(()), |hint| write!(f, " ({})", printable(hint)))
     }
@@ -68,18 +64,25 @@ impl std::fmt::Display for ErrorResponse {
 
 impl std::error::Error for ErrorResponse {}
 
-/// Returns the code of `error`, if it is an error response.
-pub fn error_code(error: &anyhow::Error) -> Option<&str> {
-    Some(&error.downcast_ref::<ErrorResponse>()?.0.code)
+/// Whether `error` is a node's error response.
+pub fn is_error_response(error: &anyhow::Error) -> bool {
+    error.is::<ErrorResponse>()
 }
 
 /// Whether `error` is an error response with this code.
-pub fn has_error_code(error: &anyhow::Error, code: &str) -> bool {
-    error_code(error) == Some(code)
+pub fn has_error_code(error: &anyhow::Error, code: ErrorCode) -> bool {
+    error
+        .downcast_ref()
+        .is_some_and(|ErrorResponse(body)| body.has_code(code))
+}
+
+/// Whether `error` is an error response with one of these codes.
+pub fn has_any_error_code(error: &anyhow::Error, codes: &[ErrorCode]) -> bool {
+    codes.iter().any(|code| has_error_code(error, *code))
 }
 
 /// Turns the error with `code` into `None`.
-pub fn unless<T>(code: &str, result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+pub fn unless<T>(code: ErrorCode, result: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
     match result {
         Err(error) if has_error_code(&error, code) => Ok(None),
         result => result.map(Some),
@@ -200,7 +203,7 @@ impl Node {
     /// Returns a client for another member, if the local node does not respond. The settings have only the
     /// gRPC addresses of the `peers`, so this tries the local node's HTTP port and the default one.
     fn stand_in(&self, peers: &[String]) -> Option<Node> {
-        if peers.is_empty() || self.with_timeout(Some(CONNECT_TIMEOUT)).json("/healthz").is_ok() {
+        if peers.is_empty() || self.with_timeout(Some(CONNECT_TIMEOUT)).reply(CheckAlive).is_ok() {
             return None;
         }
         let ports = [&self.addresses[0], DEFAULT_ADDRESS].map(|address| Some(address.rsplit_once(':')?.1));
@@ -208,7 +211,7 @@ impl Node {
         let guesses = ports.into_iter().flatten().unique().cartesian_product(hosts);
         let others = guesses.flat_map(|(port, host)| self.member(&format!("{host}:{port}")));
         let members = others.filter_map(|other| {
-            let status: StatusReport = other.with_timeout(Some(CONNECT_TIMEOUT)).get("/status").ok()?;
+            let status = other.with_timeout(Some(CONNECT_TIMEOUT)).call(GetStatus).ok()?;
             // The settings may list a removed node, whose advice would be taken to concern this machine.
             let is_removed = status.health.is_some_and(|health| health.removed);
             (!is_removed).then_some((other, status.writable))
@@ -317,12 +320,18 @@ impl Node {
     pub fn confirm_quorum(&self) -> anyhow::Result<()> {
         // A listing needs the quorum too.
         let is_only_full = || {
-            self.get("/status")
-                .is_ok_and(|status: StatusReport| status.space_advice.is_some())
-                && self.send(&Method::GET, "/files?dir=&limit=1").is_ok()
+            self.call(GetStatus)
+                .is_ok_and(|status| status.space_advice.is_some())
+                && self
+                    .send(ListFiles {
+                        dir: Some(b""),
+                        limit: Some(1),
+                        ..ListFiles::default()
+                    })
+                    .is_ok()
         };
-        match self.send(&Method::GET, "/readyz") {
-            Err(error) if has_error_code(&error, "not_ready") && is_only_full() => Ok(()),
+        match self.send(CheckReady) {
+            Err(error) if has_error_code(&error, ErrorCode::NotReady) && is_only_full() => Ok(()),
             response => response.map(drop),
         }
     }
@@ -345,39 +354,71 @@ impl Node {
         }
     }
 
-    /// Sends a request without a body to the first node that can be reached.
-    pub fn send(&self, method: &Method, path: &str) -> anyhow::Result<Response> {
-        self.send_with(method, path, |request| request)
+    /// Sends a request to the first node that can be reached, and decodes the response.
+    pub fn call<R: Request<Response: DeserializeOwned>>(&self, request: R) -> anyhow::Result<R::Response> {
+        self.reply(request)?.decode()
     }
 
-    /// Sends a POST request with a JSON body, and returns the JSON response.
-    pub fn post(&self, path: &str, body: &impl Serialize) -> anyhow::Result<Value> {
-        json_of(self.send_with(&Method::POST, path, |request| request.json(body))?)
+    /// Like [`Node::call`], but the error with the code `missing` counts as success.
+    pub fn call_unless(
+        &self,
+        missing: ErrorCode,
+        request: impl Request<Response = ()>,
+    ) -> anyhow::Result<()> {
+        unless(missing, self.call(request)).map(drop)
     }
 
-    /// Sends a PUT request with a JSON body.
-    pub fn put(&self, path: &str, body: &impl Serialize) -> anyhow::Result<Response> {
-        self.send_with(&Method::PUT, path, |request| request.json(body))
+    /// Like [`Node::call`], but keeps the response as it was sent, which is what `--json` prints.
+    pub fn reply<R: Request>(&self, request: R) -> anyhow::Result<Reply<R::Response>> {
+        Reply::read(self.send(request)?)
     }
 
-    /// Sends a DELETE request.
-    pub fn delete(&self, path: &str) -> anyhow::Result<()> {
-        self.send(&Method::DELETE, path).map(drop)
+    /// Like [`Node::reply`], but lets `complete` add headers.
+    pub fn reply_with<R: Request>(
+        &self,
+        request: R,
+        complete: impl Fn(RequestBuilder) -> RequestBuilder,
+    ) -> anyhow::Result<Reply<R::Response>> {
+        Reply::read(self.send_with(request, complete)?)
     }
 
-    /// Like [`Node::delete`], but the error with the code `missing` counts as success.
-    pub fn delete_unless(&self, missing: &str, path: &str) -> anyhow::Result<()> {
-        unless(missing, self.delete(path)).map(drop)
+    /// Like [`Node::call`], but leaves the body of the response unread.
+    pub fn send(&self, request: impl Request) -> anyhow::Result<Response> {
+        self.send_encoded(&request.encode()?, &std::convert::identity)
     }
 
-    /// Like [`Node::send`], but lets `complete` add headers or a body.
+    /// Like [`Node::send`], but lets `complete` add headers, or a body that is not declared as JSON.
     pub fn send_with(
         &self,
-        method: &Method,
-        path: &str,
+        request: impl Request,
         complete: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> anyhow::Result<Response> {
-        reject_dots(path)?;
+        self.send_encoded(&request.encode()?, &complete)
+    }
+
+    /// Like [`Node::send_with`], for a request of any type.
+    pub fn send_encoded(&self, request: &Encoded, complete: Completion<'_>) -> anyhow::Result<Response> {
+        self.send_to(&method_of(request)?, &target_of(request)?, &|builder| {
+            complete(match &request.json {
+                Some(json) => builder
+                    .header(CONTENT_TYPE, "application/json")
+                    .body(json.clone()),
+                None => builder,
+            })
+        })
+    }
+
+    /// Sends a WebDAV request for the file or directory at `path`.
+    pub fn webdav(
+        &self,
+        method: &str,
+        path: &[u8],
+        complete: impl Fn(RequestBuilder) -> RequestBuilder,
+    ) -> anyhow::Result<Response> {
+        self.send_to(&method.parse()?, &webdav_target(path)?, &complete)
+    }
+
+    fn send_to(&self, method: &Method, path: &str, complete: Completion<'_>) -> anyhow::Result<Response> {
         let mut problems = Vec::new();
         let mut has_unknown_authority = false;
         for address in &self.addresses {
@@ -402,11 +443,12 @@ impl Node {
     }
 
     /// Uploads `body`. It cannot be replayed, so a reachable node is chosen first.
-    pub fn upload(&self, path: &str, headers: HeaderMap, body: Body) -> anyhow::Result<Response> {
-        reject_dots(path)?;
+    pub fn upload(&self, request: Upload<'_>, headers: HeaderMap, body: Body) -> anyhow::Result<Response> {
+        let request = request.encode()?;
+        let path = &target_of(&request)?;
         let address = self.reachable()?;
         let request = self
-            .request(&Method::PUT, address, path)
+            .request(&method_of(&request)?, address, path)
             .headers(headers)
             .body(body);
         let error = match request.send() {
@@ -421,7 +463,7 @@ impl Node {
             return accepted(refused);
         }
         // A 507 can be lost in the same way.
-        let status: StatusReport = self.get("/status").unwrap_or_default();
+        let status = self.call(GetStatus).unwrap_or_default();
         let advice = status
             .space_advice
             .map(|advice| format!("\nThe disks are full or nearly full: {advice}"));
@@ -429,62 +471,21 @@ impl Node {
     }
 
     fn reachable(&self) -> anyhow::Result<&str> {
-        let answers = |address: &&String| self.request(&Method::GET, address, "/healthz").send().is_ok();
+        let probe = target_of(&CheckAlive.encode()?)?;
+        let answers = |address: &&String| self.request(&Method::GET, address, &probe).send().is_ok();
         match self.addresses.iter().find(answers) {
             Some(address) => Ok(address),
             // Try again through `send`, whose error explains why each node is unreachable.
-            None => self
-                .send(&Method::GET, "/healthz")
-                .map(|_| self.addresses[0].as_str()),
+            None => self.send(CheckAlive).map(|_| self.addresses[0].as_str()),
         }
     }
-
-    /// Sends a GET request and decodes the JSON response.
-    pub fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
-        decode(&self.json(path)?)
-    }
-
-    /// Like [`Node::get`], but returns the response as it was sent, which is what `--json` prints.
-    pub fn json(&self, path: &str) -> anyhow::Result<Value> {
-        json_of(self.send(&Method::GET, path)?)
-    }
 }
 
-/// Reads the JSON body of a response.
-pub fn json_of(response: Response) -> anyhow::Result<Value> {
-    response
-        .json()
-        .map_err(reqwest::Error::without_url)
-        .context(UNPARSABLE)
-}
+/// Adds headers or a body to each attempt of a request.
+type Completion<'a> = &'a dyn Fn(RequestBuilder) -> RequestBuilder;
 
-/// Converts a response into one of the types of the API.
-pub fn decode<T: DeserializeOwned>(response: &Value) -> anyhow::Result<T> {
-    T::deserialize(response).context(UNPARSABLE)
-}
-
-/// Prints a response as it is, or with `as_text`.
-pub fn present<T: DeserializeOwned>(
-    response: &Value,
-    json: bool,
-    as_text: impl FnOnce(T),
-) -> anyhow::Result<()> {
-    if json {
-        say!("{response}");
-    } else {
-        as_text(decode(response)?);
-    }
-    Ok(())
-}
-
-/// Rejects `..`, which the HTTP library would resolve, sending the request to a different file or endpoint.
-fn reject_dots(path: &str) -> anyhow::Result<()> {
-    let mut names = path.split('?').next().unwrap_or_default().split('/');
-    anyhow::ensure!(
-        !names.any(|name| name == ".."),
-        "a path in the cluster begins at its root and must not contain `..`"
-    );
-    Ok(())
+fn method_of(request: &Encoded) -> anyhow::Result<Method> {
+    Ok(request.route.methods[0].name().parse()?)
 }
 
 /// Converts an unsuccessful response into an error.
@@ -524,14 +525,6 @@ pub fn is_loopback(address: &str) -> bool {
     let ip = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
     host.trim_end_matches('.') == "localhost"
         || ip.is_ok_and(|ip| ip.to_canonical().is_loopback() || ip.is_unspecified())
-}
-
-/// Percent-encodes a filesystem path for a URL, without leading slashes.
-pub fn encoded(path: impl AsRef<[u8]>) -> String {
-    percent_encode(path.as_ref(), PATH)
-        .to_string()
-        .trim_start_matches('/')
-        .to_string()
 }
 
 /// Lets the HTTP library use the resolver of this process. A name is looked up before its request starts,

@@ -3,8 +3,8 @@
 //! [`Connection`] has the options that say how to reach a cluster, and [`Node`] sends the requests. The
 //! public modules have the requests that several commands, the backups and the volume plugin share.
 //!
-//! It relies only on the public API (`GET /openapi.json`), and must also work with nodes of the previous
-//! release. It knows neither a node's internals nor the commands.
+//! It relies only on the declared endpoints (`quorumfs_api::endpoints`) and on WebDAV, and must also work with
+//! nodes of the previous release. It knows neither a node's internals nor the commands.
 
 #![deny(
     clippy::print_stdout,
@@ -16,10 +16,13 @@ mod connection;
 pub mod files;
 mod http;
 pub mod node_search;
+mod reply;
+mod request;
 pub mod tokens;
 
 pub use connection::{Connection, Identity};
 pub use http::{
-    NoResponse, Node, decode, encoded, error_code, has_error_code, is_loopback, json_of, present, token_id,
-    unless,
+    NoResponse, Node, has_any_error_code, has_error_code, is_error_response, is_loopback, token_id, unless,
 };
+pub use reply::{Reply, decode, present};
+pub use request::encoded;

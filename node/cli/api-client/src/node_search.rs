@@ -12,12 +12,15 @@ use std::time::Duration;
 use anyhow::{anyhow, bail};
 use itertools::Itertools as _;
 use quorumfs_api::backups::BackupAuthority;
+use quorumfs_api::endpoints::GetBackupAuthority;
+use quorumfs_api::endpoints::Request as _;
 use quorumfs_proto::Sha256;
 use reqwest::blocking::Client;
 use ring::hmac;
 
 use crate::connection::Identity;
 use crate::http::{CONNECT_TIMEOUT, Node, Unreachable, is_loopback};
+use crate::request::target_of;
 
 /// The limits for a server that is not authenticated.
 const AUTHORITY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -104,7 +107,8 @@ fn with_new_authority(address: &str, token: Option<&str>, secrets: &[&str]) -> O
         client = client.no_proxy();
     }
     let nonce = random_text();
-    let url = format!("https://{address}/backup-authority/{id}/{nonce}");
+    let request = GetBackupAuthority { id, nonce: &nonce }.encode().ok()?;
+    let url = format!("https://{address}{}", target_of(&request).ok()?);
     let response = client.build().ok()?.get(url).send().ok()?;
     let offer = serde_json::from_reader(response.take(AUTHORITY_BYTES_MAX)).ok();
     let offer = offer.filter(|offer| is_authentic(offer, &nonce, secrets))?;

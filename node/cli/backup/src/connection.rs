@@ -10,11 +10,11 @@ use anyhow::{Context as _, anyhow};
 use bytesize::ByteSize;
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
+use quorumfs_api::endpoints::Request;
 use quorumfs_api_client::{NoResponse, Node};
 use quorumfs_local::output::say_aside;
 use quorumfs_local::progress;
 use quorumfs_proto::codec;
-use reqwest::Method;
 use serde::de::DeserializeOwned;
 
 use super::records::read_frame;
@@ -94,27 +94,27 @@ pub(super) struct Frames {
 }
 
 impl Frames {
-    /// Sends a request that changes nothing; with a body, it is a POST.
+    /// Sends a request that changes nothing.
     pub(super) fn request(
         node: &Node,
         meter: &Arc<Meter>,
-        url: &str,
+        request: impl Request,
         body: Option<Vec<u8>>,
     ) -> anyhow::Result<Frames> {
         let upload = Duration::from_secs(body.as_ref().map_or(0, Vec::len) as u64 / UPLOAD_BYTES_PER_S_MIN);
         let (sender, pieces) = sync_channel(PIECES_MAX);
         let node = node.clone();
         let meter = Arc::clone(meter);
-        let url = url.to_string();
+        let request = request.encode()?;
         // Nobody joins this thread: it may wait forever for a node that has vanished.
         std::thread::spawn(move || {
-            let send = || match &body {
-                None => node.send(&Method::GET, &url),
-                Some(body) => node.send_with(&Method::POST, &url, |request| {
-                    request
+            let send = || {
+                node.send_encoded(&request, &|request| match &body {
+                    Some(body) => request
                         .header("content-type", "application/octet-stream")
-                        .body(body.clone())
-                }),
+                        .body(body.clone()),
+                    None => request,
+                })
             };
             let forward = || {
                 // The node may have closed an idle connection just now.

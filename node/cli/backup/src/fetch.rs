@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, bail, ensure};
 use parking_lot::Mutex;
+use quorumfs_api::endpoints::FetchForBackup;
 use quorumfs_api::transfer::{BLOCK_BYTES, Details, Fetched, Has, Want};
 use quorumfs_api_client::Node;
 use quorumfs_local::output::say_aside;
@@ -52,7 +53,7 @@ pub(super) enum Round {
 pub(super) struct Fetcher<'a> {
     pub(super) node: &'a Node,
     pub(super) meter: &'a Arc<Meter>,
-    pub(super) url: String,
+    pub(super) request: FetchForBackup<'a>,
     /// Whether the cluster has the snapshot of the earlier backup.
     pub(super) has_base: bool,
     pub(super) earlier: &'a Backup,
@@ -201,7 +202,7 @@ impl Fetcher<'_> {
         }
         let body = codec::encode(&wants).to_vec();
         drop(wants);
-        let mut frames = Frames::request(self.node, self.meter, &self.url, Some(body))?;
+        let mut frames = Frames::request(self.node, self.meter, self.request, Some(body))?;
         let mut slow = Vec::new();
         for (wanted, target) in targets {
             let received = self.receive(&mut frames, &wanted, &target, progress, has_failed);

@@ -46,7 +46,7 @@ pub use connection::Meter;
 pub use description::is_plain_backup;
 pub use generations::{Destination, Generation, find, generations, newest};
 pub use omissions::{Excluded, Omissions};
-pub use pull::{OtherFilesystem, Outcome, Pull, overview, pull_into, url_of};
+pub use pull::{OtherFilesystem, Outcome, Pull, overview, pull_into};
 pub use restore::{
     LocalAttempt, Mode, Restore, Restored, abandon_restores, begun_in_cluster, choose, is_in_use,
     restore_into_cluster, restore_locally,

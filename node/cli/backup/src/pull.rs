@@ -18,9 +18,11 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
 use parking_lot::Mutex;
+use quorumfs_api::endpoints::{FetchForBackup, GetSnapshot, ListForBackup};
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::snapshots::SnapshotView;
 use quorumfs_api::transfer::{Listed, Overview};
-use quorumfs_api_client::{Node, encoded, has_error_code};
+use quorumfs_api_client::{Node, has_error_code};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::output::{printable, say_aside};
 use serde::Serialize;
@@ -113,20 +115,15 @@ pub(super) struct Places<'a> {
 pub(super) struct Listing {
     node: Node,
     meter: Arc<Meter>,
-    url: String,
+    snapshot: String,
     overview: Overview,
     frames: Frames,
 }
 
-/// Returns the route of a snapshot.
-pub fn url_of(snapshot: &str) -> String {
-    format!("/snapshots/{}", encoded(snapshot).replace('/', "%2F"))
-}
-
 /// Returns the first frame of a snapshot's listing.
 pub fn overview(node: &Node, snapshot: &str) -> anyhow::Result<Overview> {
-    let url = format!("{}/listing", url_of(snapshot));
-    read_overview(&mut Frames::request(node, &Meter::new(None), &url, None)?)
+    let request = ListForBackup { name: snapshot };
+    read_overview(&mut Frames::request(node, &Meter::new(None), request, None)?)
 }
 
 fn read_overview(listing: &mut Frames) -> anyhow::Result<Overview> {
@@ -142,13 +139,13 @@ impl Listing {
         let ready = (node.addresses().len() > 1).then(|| node.first_ready().ok());
         let node = ready.flatten().unwrap_or_else(|| node.clone());
         let meter = Meter::new(pull.bytes_per_s);
-        let url = url_of(&pull.snapshot);
-        let mut frames = Frames::request(&node, &meter, &format!("{url}/listing"), None)?;
+        let snapshot = pull.snapshot.clone();
+        let mut frames = Frames::request(&node, &meter, ListForBackup { name: &snapshot }, None)?;
         let overview = read_overview(&mut frames)?;
         Ok(Listing {
             node,
             meter,
-            url,
+            snapshot,
             overview,
             frames,
         })
@@ -192,9 +189,9 @@ impl Listing {
 
     /// Whether the cluster still has `snapshot`.
     fn has(&self, snapshot: &Identity) -> anyhow::Result<bool> {
-        match self.node.get::<SnapshotView>(&url_of(&snapshot.name)) {
-            Err(error) if has_error_code(&error, "no_snapshot") => Ok(false),
-            found => Ok(found?.time == snapshot.time),
+        match self.node.call(GetSnapshot { name: &snapshot.name }) {
+            Err(error) if has_error_code(&error, ErrorCode::NoSnapshot) => Ok(false),
+            found => Ok(found?.snapshot.time == snapshot.time),
         }
     }
 
@@ -311,11 +308,13 @@ pub(super) fn run(
     findings.omissions.half_restored =
         Vec::from_iter(listing.overview.half_restored.iter().map(|path| decoded(path)));
 
-    let since = base.map(|base| format!("?since={}", encoded(base)));
     let fetcher = Fetcher {
         node: &listing.node,
         meter: &listing.meter,
-        url: format!("{}/fetch{}", listing.url, since.unwrap_or_default()),
+        request: FetchForBackup {
+            name: &listing.snapshot,
+            since: base.map(String::as_str),
+        },
         has_base: base.is_some(),
         earlier: &earlier,
         staging: &staging,

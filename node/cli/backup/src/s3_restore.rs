@@ -7,8 +7,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
-use quorumfs_api::snapshots::{RestoredMetadata, SavedMetadata};
-use quorumfs_api_client::{Node, encoded, has_error_code};
+use quorumfs_api::endpoints::RestoreS3Metadata;
+use quorumfs_api::errors::ErrorCode;
+use quorumfs_api::snapshots::SavedMetadata;
+use quorumfs_api_client::{Node, has_any_error_code};
 use quorumfs_local::output::say_aside;
 
 use super::s3_list;
@@ -16,11 +18,11 @@ use super::s3_list;
 /// The number of concurrent requests, which share log flushes.
 const REQUESTS_MAX: usize = 8;
 /// The error codes that concern only one path. Any other error ends the command.
-const PATH_ERRORS: [&str; 4] = [
-    "not_found",
-    "differs_from_backup",
-    "invalid_metadata",
-    "invalid_path",
+const PATH_ERRORS: [ErrorCode; 4] = [
+    ErrorCode::NotFound,
+    ErrorCode::DiffersFromBackup,
+    ErrorCode::InvalidMetadata,
+    ErrorCode::InvalidPath,
 ];
 
 #[derive(Default)]
@@ -108,12 +110,14 @@ fn restore_line(
     if path.parent().is_none() || skipped.iter().any(|skipped| path.starts_with(skipped)) {
         return Ok(());
     }
-    let url = format!("/s3-metadata/{}", encoded(path.as_os_str().as_bytes()));
+
     let body = SavedMetadata {
         metadata: String::from_utf8_lossy(value).into(),
     };
-    let response = node.put(&url, &body);
-    match response.and_then(|response| Ok(response.json::<RestoredMetadata>()?)) {
+    match node.call(RestoreS3Metadata {
+        path: path.as_os_str().as_bytes(),
+        body: &body,
+    }) {
         Ok(result) => {
             let mut tally = tally.lock();
             tally.failures.remove(&path);
@@ -123,7 +127,7 @@ fn restore_line(
                 tally.kept += 1;
             }
         }
-        Err(error) if PATH_ERRORS.iter().any(|code| has_error_code(&error, code)) => {
+        Err(error) if has_any_error_code(&error, &PATH_ERRORS) => {
             tally.lock().failures.insert(path, error.to_string());
         }
         Err(error) => return Err(error.context(path.display().to_string())),

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use clap::Args;
 use itertools::Itertools as _;
+use quorumfs_api::endpoints::{BeginAudit, GetAudit, ListNodes};
 use quorumfs_api::healing::{AuditOutcome, AuditReport};
 use quorumfs_api::nodes::NodeView;
-use quorumfs_api_client::{Node, decode};
+use quorumfs_api_client::Node;
 use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::output::say;
 use quorumfs_local::progress::poll;
-use reqwest::Method;
 
 /// The polling interval while an audit is running.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -39,16 +39,16 @@ fn not_compared(report: &AuditReport, members: &[NodeView]) -> Vec<u16> {
 
 /// Runs an audit and prints its result. With `last`, prints the previous result instead.
 pub fn run(node: &Node, last: bool, json: bool) -> anyhow::Result<ExitCode> {
-    let members: Vec<NodeView> = node.get("/nodes")?;
-    let mut response = node.json("/repair/audit")?;
-    let mut report: Option<AuditReport> = decode(&response)?;
+    let members = node.call(ListNodes)?;
+    let mut response = node.reply(GetAudit)?;
+    let mut report = response.decode()?;
     if !last {
         let before = report.as_ref().map(|report| report.index);
-        node.send(&Method::POST, "/repair/audit")?;
+        node.call(BeginAudit)?;
         let mut grace_polls = 0;
         report = Some(poll(INTERVAL, || {
-            response = node.json("/repair/audit")?;
-            let report: Option<AuditReport> = decode(&response)?;
+            response = node.reply(GetAudit)?;
+            let report = response.decode()?;
             let decided = report.filter(|report| Some(report.index) != before && report.outcome.is_some());
             grace_polls += u32::from(decided.is_some());
             Ok(decided.filter(|report| {
@@ -58,7 +58,7 @@ pub fn run(node: &Node, last: bool, json: bool) -> anyhow::Result<ExitCode> {
     }
     let has_problem = report.as_ref().is_some_and(has_problem);
     if json {
-        say!("{response}");
+        say!("{}", response.json);
     } else if let Some(report) = report {
         let index = report.index;
         let same = slots(&report.same);

@@ -18,8 +18,9 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand, value_parser};
 use jiff::civil::Time;
-use quorumfs_api::backups::{BackupContact, BackupJobRequest, NAME_RULE, NewBackupJob, is_job_name};
-use quorumfs_api_client::{Connection, Node, decode};
+use quorumfs_api::backups::{BackupJobRequest, NAME_RULE, NewBackupJob, is_job_name};
+use quorumfs_api::endpoints::{AddBackupJob, GetBackupJob, RemoveBackupJob};
+use quorumfs_api_client::{Connection, Node};
 use quorumfs_backup::Retention;
 use quorumfs_backup::job::connection::knows_cluster;
 use quorumfs_backup::job::invitation::JobInvitation;
@@ -270,7 +271,7 @@ fn add(node: &Node, wanted: &AddJobArgs, json: bool) -> anyhow::Result<()> {
         directory: wanted.directory.clone().unwrap_or_default(),
         allow_mount: wanted.allow_mount,
     };
-    let NewBackupJob { token, contact } = decode(&node.post("/backups", &request)?)?;
+    let NewBackupJob { token, contact } = node.call(AddBackupJob { body: &request })?;
     let invitation = JobInvitation {
         name: request.name,
         token,
@@ -294,14 +295,13 @@ fn add(node: &Node, wanted: &AddJobArgs, json: bool) -> anyhow::Result<()> {
 }
 
 fn remove(connection: &Connection, store: &Store, name: &str) -> anyhow::Result<()> {
-    let url = format!("/backups/{name}");
     // A job whose file is corrupt is removed from this machine only.
     let Some(local) = store.find(name).transpose() else {
-        return Node::of(connection)?.delete(&url);
+        return Node::of(connection)?.call(RemoveBackupJob { name });
     };
     // This machine may be a node of a second cluster, which has its own job of this name.
     let is_source = |node: &Node| {
-        node.get(&url).is_ok_and(|found: BackupContact| {
+        node.call(GetBackupJob { name, mount: None }).is_ok_and(|found| {
             local
                 .as_ref()
                 .is_ok_and(|local| found.filesystem == local.filesystem)
@@ -314,7 +314,7 @@ fn remove(connection: &Connection, store: &Store, name: &str) -> anyhow::Result<
     timer::disable(store, name)?;
     let _lock = store.lock(name)?;
     if let Some(node) = &source {
-        node.delete(&url)?;
+        node.call(RemoveBackupJob { name })?;
     }
     store.remove(name)?;
     if source.is_none() {

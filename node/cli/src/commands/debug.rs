@@ -12,26 +12,32 @@ use std::time::Duration;
 use clap::Subcommand;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use quorumfs_api::endpoints::Request as _;
+use quorumfs_api::endpoints::{
+    Encoded, GetAudit, GetHealth, GetLayout, GetMembership, GetMetrics, GetRecoveryStatus, GetRepairStatus,
+    GetStatus, GetTradeoffs, ListNodes,
+};
 use quorumfs_api::nodes::NodeView;
 use quorumfs_api_client::Node;
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::say;
 use quorumfs_local::progress::in_background;
 use quorumfs_local::settings::DEFAULT_FILE;
-use reqwest::Method;
 
-/// The endpoints to query on each node, and their file names in the archive.
-const REPORTS: [(&str, &str); 9] = [
-    ("/status", "status.json"),
-    ("/health/status", "health.json"),
-    ("/membership", "membership.json"),
-    ("/recovery/status", "recovery.json"),
-    ("/repair/status", "repair.json"),
-    ("/repair/audit", "audit.json"),
-    ("/metrics?format=json", "metrics.json"),
-    ("/metrics/tradeoffs", "tradeoffs.json"),
-    ("/layout", "layout.json"),
-];
+/// Returns the requests for each node, and the names of their files in the archive.
+fn reports() -> anyhow::Result<[(Encoded, &'static str); 9]> {
+    Ok([
+        (GetStatus.encode()?, "status.json"),
+        (GetHealth.encode()?, "health.json"),
+        (GetMembership.encode()?, "membership.json"),
+        (GetRecoveryStatus.encode()?, "recovery.json"),
+        (GetRepairStatus.encode()?, "repair.json"),
+        (GetAudit.encode()?, "audit.json"),
+        (GetMetrics { format: Some("json") }.encode()?, "metrics.json"),
+        (GetTradeoffs.encode()?, "tradeoffs.json"),
+        (GetLayout.encode()?, "layout.json"),
+    ])
+}
 
 /// The local commands whose output is collected.
 const COMMANDS: [(&str, &[&str]); 6] = [
@@ -68,7 +74,7 @@ pub fn write_bundle(node: &Node, config: &Path, file: &Path) -> anyhow::Result<(
         header.set_mode(0o600);
         archive.append_data(&mut header, format!("quorumfs-debug/{name}"), content)
     };
-    let mut members: Vec<NodeView> = match node.get("/nodes") {
+    let mut members: Vec<NodeView> = match node.call(ListNodes) {
         Ok(members) => members,
         Err(error) => {
             add("nodes.txt", format!("{error:#}\n").as_bytes())?;
@@ -90,10 +96,10 @@ pub fn write_bundle(node: &Node, config: &Path, file: &Path) -> anyhow::Result<(
                 continue;
             }
         };
-        for (path, name) in REPORTS {
+        for (request, name) in reports()? {
             let name = format!("node-{slot}/{name}");
             let said = node
-                .send(&Method::GET, path)
+                .send_encoded(&request, &|request| request)
                 .and_then(|answer| Ok(answer.bytes()?));
             match said {
                 Ok(said) => add(&name, &said)?,

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Subcommand;
+use quorumfs_api::endpoints::{AddDisk, DrainDisk, ForgetDisk, ListDisks};
 use quorumfs_api::nodes::{DiskRequest, LocalDisks};
-use quorumfs_api_client::{Connection, Node, decode};
+use quorumfs_api_client::{Connection, Node, Reply};
 use quorumfs_local::output::Column::{Left, Right};
 use quorumfs_local::output::{print, say, size, table};
 use quorumfs_local::progress::{self, poll};
-use serde_json::Value;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -53,11 +53,17 @@ pub fn run(connection: &Connection, action: Option<&DiskAction>, json: bool) -> 
     );
     let node = &Node::of(connection)?;
     let response = match action {
-        None | Some(DiskAction::List) => node.json("/disks")?,
-        Some(DiskAction::Add { directory, force }) => change(node, "add", directory, *force)?,
-        Some(DiskAction::Forget { directory, force }) => change(node, "forget", directory, *force)?,
+        None | Some(DiskAction::List) => node.reply(ListDisks)?,
+        Some(DiskAction::Add { directory, force }) => node.reply(AddDisk {
+            body: &request_for(directory, *force)?,
+        })?,
+        Some(DiskAction::Forget { directory, force }) => node.reply(ForgetDisk {
+            body: &request_for(directory, *force)?,
+        })?,
         Some(DiskAction::Drain { directory, wait }) => {
-            let begun = change(node, "drain", directory, false)?;
+            let begun = node.reply(DrainDisk {
+                body: &request_for(directory, false)?,
+            })?;
             if *wait {
                 wait_until_drained(node, directory)?
             } else {
@@ -66,10 +72,10 @@ pub fn run(connection: &Connection, action: Option<&DiskAction>, json: bool) -> 
         }
     };
     if json {
-        say!("{response}");
+        say!("{}", response.json);
         return Ok(());
     }
-    let LocalDisks { slot, disks } = decode(&response)?;
+    let LocalDisks { slot, disks } = response.decode()?;
     let mut rows = Vec::new();
     for disk in disks {
         let [capacity, stored, free] =
@@ -114,25 +120,22 @@ pub fn run(connection: &Connection, action: Option<&DiskAction>, json: bool) -> 
     Ok(())
 }
 
-fn change(node: &Node, verb: &str, directory: &Path, force: bool) -> anyhow::Result<Value> {
+fn request_for(directory: &Path, force: bool) -> anyhow::Result<DiskRequest> {
     let path = std::path::absolute(directory)?;
     let path = path.to_str().context("the path of a disk must be valid UTF-8")?;
-    node.post(
-        &format!("/disks/{verb}"),
-        &DiskRequest {
-            path: path.into(),
-            force,
-        },
-    )
+    Ok(DiskRequest {
+        path: path.into(),
+        force,
+    })
 }
 
 /// Returns the list of disks once the disk at `directory` is empty.
-fn wait_until_drained(node: &Node, directory: &Path) -> anyhow::Result<Value> {
+fn wait_until_drained(node: &Node, directory: &Path) -> anyhow::Result<Reply<LocalDisks>> {
     let path = std::path::absolute(directory)?;
     let mut shown = None;
     poll(POLL_INTERVAL, || {
-        let response = node.json("/disks")?;
-        let disks = decode::<LocalDisks>(&response)?.disks;
+        let response = node.reply(ListDisks)?;
+        let disks = response.decode()?.disks;
         let disk = disks.into_iter().find(|disk| Path::new(&disk.path) == path);
         let disk = disk.context("the disk was forgotten during its drain")?;
         let (bar, total) =

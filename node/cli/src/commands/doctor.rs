@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, FsType, NFS_SUPER_MAGIC, SMB_SUPER_MAGIC, TMPFS_MAGIC, statfs};
+use quorumfs_api::endpoints::{GetStatus, ListNodes};
 use quorumfs_api::health;
 use quorumfs_api::nodes::NodeView;
-use quorumfs_api::status::StatusReport;
-use quorumfs_api_client::{Connection, Node, error_code, is_loopback};
+use quorumfs_api_client::{Connection, Node, is_error_response, is_loopback};
 use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::joined_mounts::{self, JoinedMount};
 use quorumfs_local::output::Column::Left;
@@ -131,10 +131,7 @@ pub fn require_reachable(addresses: &[String]) -> anyhow::Result<()> {
 /// Returns what each node of the cluster finds wrong with its own settings, such as TLS files that it cannot
 /// replace, or that it was not checked.
 pub fn settings_of_nodes(connection: &Connection) -> Vec<String> {
-    let ask = |node: Node| {
-        node.with_timeout(Some(REPORTS_TIMEOUT))
-            .get::<Vec<NodeView>>("/nodes")
-    };
+    let ask = |node: Node| node.with_timeout(Some(REPORTS_TIMEOUT)).call(ListNodes);
     let Ok(nodes) = Node::of(connection).and_then(ask) else {
         return vec!["the other nodes were not checked, because this one does not report on them".into()];
     };
@@ -238,7 +235,7 @@ fn node(found: &mut Examination, file: &Path, settings: &Settings) {
     // Ask first: a node that is just starting has its ports before the lock by which its check knows it.
     let own = settings.http.as_ref().and_then(|_| Node::of(&connection).ok());
     let own = own.map(|node| node.with_timeout(Some(REPORTS_TIMEOUT)));
-    let status = own.map(|node| node.get::<StatusReport>("/status"));
+    let status = own.map(|node| node.call(GetStatus));
     let ports = examine(found, file, settings);
     let mut members = Vec::new();
     match status {
@@ -256,7 +253,7 @@ fn node(found: &mut Examination, file: &Path, settings: &Settings) {
             ports.iter().for_each(|port| reach(found, port));
         }
         Some(Err(error))
-            if error_code(&error).is_none() && require_reachable(settings.http.as_slice()).is_ok() =>
+            if !is_error_response(&error) && require_reachable(settings.http.as_slice()).is_ok() =>
         {
             let cause = error.to_string();
             found.note(Problem, "service", cause.lines().next().unwrap_or_default());

@@ -3,11 +3,11 @@
 pub mod in_mount;
 
 use clap::Args;
+use quorumfs_api::endpoints::GetUsage;
 use quorumfs_api::files::{DirectoryUsage, UsageReport};
-use quorumfs_api_client::{Node, encoded, json_of, present};
+use quorumfs_api_client::{Node, present};
 use quorumfs_local::output::Column::{Left, Right};
 use quorumfs_local::output::{print, size, table};
-use reqwest::Method;
 use reqwest::header::CACHE_CONTROL;
 
 #[derive(Debug, Args)]
@@ -22,9 +22,10 @@ pub struct DuArgs {
 
 /// Prints the disk usage of `directory` and its subdirectories.
 pub fn run(node: &Node, directory: &str, fresh: bool, json: bool) -> anyhow::Result<()> {
-    let asked = node.send_with(
-        &Method::GET,
-        &format!("/usage/{}", encoded(directory)),
+    let asked = node.reply_with(
+        GetUsage {
+            path: directory.as_bytes(),
+        },
         |request| {
             if fresh {
                 request.header(CACHE_CONTROL, "max-age=0")
@@ -33,7 +34,7 @@ pub fn run(node: &Node, directory: &str, fresh: bool, json: bool) -> anyhow::Res
             }
         },
     );
-    present(&json_of(asked?)?, json, print_usage)
+    present(&asked?, json, print_usage)
 }
 
 fn print_usage(report: UsageReport) {

@@ -9,14 +9,15 @@ use std::process::ExitCode;
 
 use anyhow::{bail, ensure};
 use clap::Args;
+use quorumfs_api::endpoints::{Download, GetArchive};
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::files::{MODE_HEADER, NOTICE_HEADER};
-use quorumfs_api_client::{Node, encoded, has_error_code};
+use quorumfs_api_client::{Node, has_error_code};
 use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::say_aside;
 use quorumfs_local::progress;
 use quorumfs_local::tree::is_rejection;
-use reqwest::Method;
 use reqwest::blocking::Response;
 
 #[derive(Debug, Args)]
@@ -34,8 +35,12 @@ pub fn run(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<ExitCod
     if path.is_empty() || path.ends_with('/') {
         return get_directory(node, path, to);
     }
-    let response = match node.send(&Method::GET, &format!("/download/{}", encoded(path))) {
-        Err(error) if has_error_code(&error, "is_a_directory") => return get_directory(node, path, to),
+    let response = match node.send(Download {
+        path: path.as_bytes(),
+    }) {
+        Err(error) if has_error_code(&error, ErrorCode::IsADirectory) => {
+            return get_directory(node, path, to);
+        }
         response => response?,
     };
     let to = match to {
@@ -76,7 +81,11 @@ fn print(mut response: Response) -> anyhow::Result<ExitCode> {
 
 /// Like `cp -r`: downloads into `to` if it is an existing directory, and otherwise creates `to` as the copy.
 fn get_directory(node: &Node, path: &str, to: Option<&Path>) -> anyhow::Result<ExitCode> {
-    let response = node.send(&Method::GET, &format!("/archive/{}", encoded(path)))?;
+    let response = node.send(GetArchive {
+        path: path.as_bytes(),
+        only: None,
+        format: None,
+    })?;
     if let Some(excluded) = response.headers().get("quorumfs-excluded") {
         say_aside!(
             "these directories are excluded from the snapshot, and are empty in the copy: {}",

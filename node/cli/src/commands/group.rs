@@ -2,10 +2,10 @@
 
 use bytesize::ByteSize;
 use clap::{Args, Subcommand};
+use quorumfs_api::endpoints::{AddGroup, JoinGroup, LeaveGroup, ListGroups, RemoveGroup};
 use quorumfs_api::people::{GroupRequest, GroupView, NewGroup};
 use quorumfs_api_client::{Node, present};
 use quorumfs_local::output::{print, printable, say, say_aside, text_table};
-use reqwest::Method;
 
 use crate::values::account_name;
 
@@ -52,7 +52,7 @@ pub struct Membership {
 
 pub fn run(node: &Node, action: Option<&GroupAction>, json: bool) -> anyhow::Result<()> {
     match action.unwrap_or(&GroupAction::List) {
-        GroupAction::List => present(&node.json("/groups")?, json, list)?,
+        GroupAction::List => present(&node.reply(ListGroups)?, json, list)?,
         GroupAction::Add {
             name,
             directory,
@@ -66,7 +66,7 @@ pub fn run(node: &Node, action: Option<&GroupAction>, json: bool) -> anyhow::Res
                 quota_bytes: quota.map(|size| size.as_u64()),
             };
             present(
-                &node.post("/groups", &request)?,
+                &node.reply(AddGroup { body: &request })?,
                 json,
                 |NewGroup { warning, group }| {
                     let folder = (group.directory)
@@ -79,18 +79,18 @@ pub fn run(node: &Node, action: Option<&GroupAction>, json: bool) -> anyhow::Res
             )?;
         }
         GroupAction::Join(Membership { group, user }) => {
-            node.send(&Method::PUT, &format!("/groups/{group}/members/{user}"))?;
+            node.call(JoinGroup { name: group, user })?;
             say_aside!(
                 "a laptop mounts the folder after another `quorumfs invite NAME --user {user}`; if you use Samba, repeat \
                  the export"
             );
         }
         GroupAction::Leave(Membership { group, user }) => {
-            node.delete(&format!("/groups/{group}/members/{user}"))?;
+            node.call(LeaveGroup { name: group, user })?;
             say_aside!("if you use Samba, run `gpasswd -d {user} {group}; pkill -u {user}` on its server");
         }
         GroupAction::Remove { name } => {
-            node.delete(&format!("/groups/{name}"))?;
+            node.call(RemoveGroup { name })?;
             say_aside!(
                 "the files stay; if you use Samba, remove the share, and run `groupdel {name}` on its server"
             );

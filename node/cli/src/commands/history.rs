@@ -3,10 +3,11 @@
 pub mod in_mount;
 
 use clap::Args;
+use quorumfs_api::endpoints::ListVersions;
 use quorumfs_api::files::FileEntry;
 use quorumfs_api::snapshots::{VersionView, VersionsView};
 use quorumfs_api_client::files::exclusion_of;
-use quorumfs_api_client::{Node, encoded, present};
+use quorumfs_api_client::{Node, present};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::Column::{Left, Right};
 use quorumfs_local::output::{print, printable, say, say_aside, size, table};
@@ -30,7 +31,10 @@ fn size_of_entry(entry: &FileEntry) -> String {
 
 /// Prints the versions of `path`, oldest first.
 pub fn run(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
-    let past = node.json(&format!("/versions/{}", encoded(path)))?;
+    let past = node.reply(ListVersions {
+        path: path.as_bytes(),
+        recursive: None,
+    })?;
     present(&past, json, |past| show_history(node, path, &past))
 }
 

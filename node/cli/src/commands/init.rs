@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use clap::{Args, value_parser};
+use quorumfs_api::endpoints::{AdoptAuthority, GetStatus};
 use quorumfs_api::identities::AdoptRequest;
-use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::Connection;
 use quorumfs_local::output::{print_json, say, say_aside};
 use quorumfs_local::settings::{CA_DIRECTORY, DEFAULT_FILE};
@@ -79,7 +79,7 @@ pub fn run(connection: &Connection, wanted: &InitArgs, json: bool) -> anyhow::Re
         refuse_other_clusters(&guests, wanted, |_| false)?;
         bootstrap(&mut local, &own, peer, wanted)?;
     }
-    let status: StatusReport = query(&local_node::client()?, "/status")?;
+    let status = query(&local_node::client()?, GetStatus)?;
     record_cluster()?;
     hand_over_ca().context("cannot give the cluster the key of its CA; repeat the command")?;
     if status.members.len() > 1 && !had_settings {
@@ -91,7 +91,7 @@ pub fn run(connection: &Connection, wanted: &InitArgs, json: bool) -> anyhow::Re
         // A guest that is still joining is no member yet, but already has a certificate of this cluster.
         let node = local_node::client()?;
         refuse_other_clusters(&guests, wanted, |address| {
-            query::<StatusReport>(&node.at(address), "/status")
+            query(&node.at(address), GetStatus)
                 .is_ok_and(|other| other.cluster_id.is_none() || other.cluster_id == status.cluster_id)
         })?;
     }
@@ -217,7 +217,7 @@ fn hand_over_ca() -> anyhow::Result<()> {
             reserved_slots: Vec::new(),
             key: system::read(ca.join(tls::CA_KEY))?,
         };
-        while let Err(error) = node.put("/authority", &request) {
+        while let Err(error) = node.reply(AdoptAuthority { body: &request }) {
             ensure!(retry.again_blocking(), error);
         }
     }

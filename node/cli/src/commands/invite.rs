@@ -12,15 +12,18 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::{ArgGroup, Args};
 use itertools::Itertools as _;
-use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
+use quorumfs_api::access::{Scope, TokenRequest, TokenView};
+use quorumfs_api::endpoints::{
+    CreateInvitation, GetAuthority, GetLayout, GetStatus, ListInvitations, ListTokens, RevokeInvitation,
+    RevokeToken,
+};
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::identities::{
     AuthorityView, InvitationRequest, InvitationView, InvitedNode, NewInvitation,
 };
 use quorumfs_api::membership::LayoutView;
 use quorumfs_api::status::StatusReport;
-use quorumfs_api_client::{
-    Connection, Node, decode, encoded, files, has_error_code, present, tokens, unless,
-};
+use quorumfs_api_client::{Connection, Node, files, has_error_code, present, tokens, unless};
 use quorumfs_local::invitation::{Credentials, NodeString, WORKER_PREFIX};
 use quorumfs_local::output::{print, print_json, say, say_aside, size, text_table};
 use quorumfs_local::settings::CA_DIRECTORY;
@@ -133,7 +136,7 @@ pub fn run(connection: &Connection, wanted: &InviteArgs, json: bool) -> anyhow::
             Some(which) => revoke(&node, which),
             None => {
                 let workers = worker::invitations(&node)?;
-                present(&node.json("/invitations")?, json, |all| list(all, workers))
+                present(&node.reply(ListInvitations)?, json, |all| list(all, workers))
             }
         };
     };
@@ -180,7 +183,7 @@ pub fn run(connection: &Connection, wanted: &InviteArgs, json: bool) -> anyhow::
 /// Warns if the node on `host` could lower the capacity. Its size is unknown until it has joined.
 fn warn_of_lower_capacity(host: &str) {
     // The invitation exists already, so a failure must not keep it from being printed.
-    match local_node::client().and_then(|node| query::<LayoutView>(&node, "/layout")) {
+    match local_node::client().and_then(|node| query(&node, GetLayout)) {
         Ok(LayoutView {
             new_node_bytes_min: Some(bytes),
             ..
@@ -244,9 +247,9 @@ fn revoke(node: &Node, which: &str) -> anyhow::Result<()> {
     let mut workers = worker::invitations(node)?;
     workers.retain(|(token, name)| token.id == which || name == which);
     for (token, _) in &workers {
-        node.delete(&format!("/tokens/{}", token.id))?;
+        node.call(RevokeToken { id: &token.id })?;
     }
-    let all: Vec<InvitationView> = node.get("/invitations")?;
+    let all = node.call(ListInvitations)?;
     let named = Vec::from_iter(all.iter().filter(|view| view.id == which || view.name == which));
     let best = |state: &str| {
         Vec::from_iter(
@@ -260,7 +263,7 @@ fn revoke(node: &Node, which: &str) -> anyhow::Result<()> {
         |views: &[&&InvitationView]| views.iter().map(|view| &view.created).all_equal_value().is_ok();
     match (&best("open")[..], &best("expired")[..], &named[..]) {
         (views, ..) | ([], views, _) if is_one(views) => {
-            (views.iter()).try_for_each(|view| node.delete(&format!("/invitations/{}", view.id)))
+            (views.iter()).try_for_each(|view| node.call(RevokeInvitation { id: &view.id }))
         }
         ([], ..) if !workers.is_empty() => Ok(()),
         (.., []) => bail!("no invitation has this ID or name; `quorumfs invite --list` shows them"),
@@ -273,7 +276,7 @@ fn revoke(node: &Node, which: &str) -> anyhow::Result<()> {
 
 /// Returns the state of the CA, unless the cluster has no TLS.
 fn authority(node: &Node) -> anyhow::Result<Option<AuthorityView>> {
-    unless("no_authority", node.get("/authority"))
+    unless(ErrorCode::NoAuthority, node.call(GetAuthority))
 }
 
 pub fn cluster_has_key(node: &Node) -> anyhow::Result<bool> {
@@ -287,9 +290,9 @@ fn create(node: &Node, mut request: InvitationRequest, form: Form) -> anyhow::Re
         Form::Expiring(seconds) => Some(seconds),
         Form::Long => Some(SECONDS_MAX),
     };
-    let remedy = match node.post("/invitations", &request) {
-        Ok(made) => return decode(&made).map(Some),
-        Err(error) if !has_error_code(&error, "no_authority") => return Err(error),
+    let remedy = match node.reply(CreateInvitation { body: &request }) {
+        Ok(made) => return made.decode().map(Some),
+        Err(error) if !has_error_code(&error, ErrorCode::NoAuthority) => return Err(error),
         Err(_) if request.node.is_none() => {
             "give the nodes TLS certificates that a CA in their tls-ca has signed directly"
         }
@@ -332,7 +335,7 @@ fn mount(node: &Node, name: &str, wanted: &InviteArgs, mut form: Form) -> anyhow
         Some("read") => Scope::Read,
         _ => Scope::Write,
     };
-    let tokens: Vec<TokenView> = node.get("/tokens")?;
+    let tokens = node.call(ListTokens)?;
     let confined = tokens
         .iter()
         .find(|token| token.mount && token.name == name && !token.directory.is_empty());
@@ -372,11 +375,13 @@ fn mount(node: &Node, name: &str, wanted: &InviteArgs, mut form: Form) -> anyhow
             return Ok(made.invitation);
         }
         form = Form::Long;
-        Ok(decode::<NewToken>(&tokens::create(node, &request())?)?.token)
+        Ok(tokens::create(node, &request())?.decode()?.token)
     };
     match (invite(), &wanted.directory) {
         (Err(error), Some(directory))
-            if scope == Scope::Write && wanted.user.is_none() && has_error_code(&error, "not_found") =>
+            if scope == Scope::Write
+                && wanted.user.is_none()
+                && has_error_code(&error, ErrorCode::NotFound) =>
         {
             make_directory(node, directory.trim().trim_matches('/'), wanted.owner.as_deref())?;
             invite()
@@ -388,7 +393,7 @@ fn mount(node: &Node, name: &str, wanted: &InviteArgs, mut form: Form) -> anyhow
 /// Creates `directory` for `owner`, closed to others. Missing parents belong to the owner of the directory
 /// above them.
 fn make_directory(node: &Node, directory: &str, owner: Option<&str>) -> anyhow::Result<()> {
-    files::make_directory_with(node, &encoded(directory), Some(files::CLOSED_MODE), owner)?;
+    files::make_directory_with(node, directory.as_bytes(), Some(files::CLOSED_MODE), owner)?;
     say_aside!("created the directory /{directory}, which is closed to other users");
     Ok(())
 }
@@ -401,7 +406,7 @@ pub fn nodes(ca: &Path, guests: &[Guest], mut form: Form) -> anyhow::Result<Vec<
     let node = local_node::client()?;
     // A node that is cut off may not know which slots are taken.
     local_node::confirm_quorum(&node).context("this machine's node is not ready")?;
-    let status: StatusReport = query(&node, "/status")?;
+    let status = query(&node, GetStatus)?;
     let cluster = status
         .cluster_id
         .as_ref()
@@ -489,7 +494,7 @@ fn accepted_credentials(
     let credentials = credentials(ca, host)?;
     // The directory may hold another CA, or a certificate that has expired or is for a mount.
     local_node::client_with(std::slice::from_ref(&status.node.http_address), &credentials)
-        .and_then(|client| query::<serde_json::Value>(&client, "/tokens"))
+        .and_then(|client| query(&client, ListTokens))
         .with_context(|| {
             format!(
                 "cannot use {host}.pem in {} (it must be a valid node certificate from this cluster's CA)",

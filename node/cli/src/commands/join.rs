@@ -11,7 +11,8 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use nix::unistd::{Uid, User};
-use quorumfs_api::membership::{LayoutView, MembershipView, check_spelling};
+use quorumfs_api::endpoints::{GetLayout, GetMembership, GetStatus};
+use quorumfs_api::membership::check_spelling;
 use quorumfs_api::status::StatusReport;
 use quorumfs_api_client::{Connection, Node};
 use quorumfs_local::invitation::{self, NodeString, Pasted};
@@ -141,7 +142,7 @@ fn local_owner(name: Option<&str>) -> anyhow::Result<Option<String>> {
 }
 
 fn awaits_votes(node: &Node) -> anyhow::Result<bool> {
-    let membership: MembershipView = query(node, "/membership")?;
+    let membership = query(node, GetMembership)?;
     Ok(membership.members.len() >= 3 && membership.failures_tolerated == 0)
 }
 
@@ -257,7 +258,7 @@ fn become_node(
         }
         if let Some(zone) = &options.zone {
             let nodes = local_node::client_with(&invitation.http, &invitation.credentials)?;
-            let ask = |address: &String| query::<LayoutView>(&nodes.at(address), "/layout").ok();
+            let ask = |address: &String| query(&nodes.at(address), GetLayout).ok();
             let members = invitation
                 .http
                 .iter()
@@ -330,17 +331,15 @@ fn cluster_status(invitation: &NodeString, is_current: bool) -> anyhow::Result<S
         } else {
             Ok(())
         };
-        problems.push(
-            match ready.and_then(|()| query::<StatusReport>(&node, "/status")) {
-                Ok(status) if status.health.as_ref().is_some_and(|health| health.removed) => {
-                    format!("{address} was removed from the cluster")
-                }
-                Ok(status) if status.members.is_empty() => format!("{address} is still starting"),
-                Ok(status) if status.cluster_id.as_ref() == Some(&invitation.cluster) => return Ok(status),
-                Ok(_) => format!("{address} now belongs to another cluster, so you need a new invitation"),
-                Err(error) => format!("{error:#}"),
-            },
-        );
+        problems.push(match ready.and_then(|()| query(&node, GetStatus)) {
+            Ok(status) if status.health.as_ref().is_some_and(|health| health.removed) => {
+                format!("{address} was removed from the cluster")
+            }
+            Ok(status) if status.members.is_empty() => format!("{address} is still starting"),
+            Ok(status) if status.cluster_id.as_ref() == Some(&invitation.cluster) => return Ok(status),
+            Ok(_) => format!("{address} now belongs to another cluster, so you need a new invitation"),
+            Err(error) => format!("{error:#}"),
+        });
     }
     bail!(
         "cannot reach the cluster (check its status, its host names and the firewall, and that the invitation is for it): {}",

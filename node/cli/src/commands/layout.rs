@@ -5,14 +5,12 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::Subcommand;
 use jiff::SignedDuration;
-use quorumfs_api::membership::{
-    LayoutMember, LayoutView, MembershipView, RebalanceProgress, RebuildAfterRequest,
-};
-use quorumfs_api_client::{Node, decode, present};
+use quorumfs_api::endpoints::{GetLayout, GetMembership, SetRebuildAfter};
+use quorumfs_api::membership::{LayoutMember, LayoutView, RebalanceProgress, RebuildAfterRequest};
+use quorumfs_api_client::{Node, Reply, present};
 use quorumfs_local::output::Column::{Left, Right};
 use quorumfs_local::output::{print, say, say_aside, table};
 use quorumfs_local::progress::poll;
-use serde_json::Value;
 
 use crate::values::{Setting, whole_seconds};
 
@@ -32,10 +30,12 @@ pub enum LayoutAction {
 
 pub fn run(node: &Node, action: Option<&LayoutAction>, json: bool) -> anyhow::Result<()> {
     let response = match action {
-        None => node.json("/layout"),
+        None => node.reply(GetLayout),
         Some(LayoutAction::RebuildAfter { time }) => {
             let seconds = time.0.map(u32::try_into).transpose()?;
-            node.post("/layout/rebuild-after", &RebuildAfterRequest { seconds })
+            node.reply(SetRebuildAfter {
+                body: &RebuildAfterRequest { seconds },
+            })
         }
         Some(LayoutAction::Wait) => wait(node),
     };
@@ -43,12 +43,12 @@ pub fn run(node: &Node, action: Option<&LayoutAction>, json: bool) -> anyhow::Re
 }
 
 /// Returns the layout once no data has to move and no member is entering or leaving the table.
-fn wait(node: &Node) -> anyhow::Result<Value> {
+fn wait(node: &Node) -> anyhow::Result<Reply<LayoutView>> {
     let mut shown = String::new();
     poll(POLL_INTERVAL, || {
-        let membership: MembershipView = node.get("/membership")?;
-        let response = node.json("/layout")?;
-        let layout: LayoutView = decode(&response)?;
+        let membership = node.call(GetMembership)?;
+        let response = node.reply(GetLayout)?;
+        let layout = response.decode()?;
         let mut slots = membership.members.iter().map(|member| member.slot);
         let is_new = |slot: &u16| layout.enabled && layout.members.iter().all(|member| *slot != member.slot);
         let line = match (&layout.rebalance, membership.removal, slots.find(is_new)) {

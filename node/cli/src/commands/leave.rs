@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use quorumfs_api::access::MountView;
+use quorumfs_api::endpoints::{GetStatus, ListMounts, ListSnapshots, RemoveMembers};
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::files::FileEntry;
 use quorumfs_api::membership::{MembershipView, RemoveRequest};
 use quorumfs_api::snapshots::SnapshotsView;
-use quorumfs_api::status::StatusReport;
+use quorumfs_api_client::files;
 use quorumfs_api_client::files::entries;
-use quorumfs_api_client::{Connection, Node, decode, encoded, has_error_code};
+use quorumfs_api_client::{Connection, Node, has_error_code};
 use quorumfs_local::joined_mounts::{FILESYSTEM_TYPE, FSTAB, JoinedMount, identity_file, resolved};
 use quorumfs_local::output::{operands, print_result, say_aside};
 use quorumfs_local::settings::{CA_DIRECTORY, DEFAULT_FILE, Settings};
@@ -298,13 +299,13 @@ fn leave_cluster(wanted: &LeaveArgs) -> anyhow::Result<String> {
 /// Fails unless the cluster can end without loss. Directories alone do not count, because an invitation
 /// creates one.
 fn require_no_files(node: &Node) -> anyhow::Result<()> {
-    let SnapshotsView { snapshots, .. } = query(node, "/snapshots")?;
+    let SnapshotsView { snapshots, .. } = query(node, ListSnapshots)?;
     let past = snapshots
         .iter()
         .map(|past| format!(".snapshots/{}/", past.snapshot.name));
     let node = &node.with_timeout(Some(SILENCE_TIMEOUT));
     for prefix in std::iter::once(String::new()).chain(past) {
-        for entry in entries(node, format!("prefix={}", encoded(prefix))) {
+        for entry in entries(node, files::with_prefix(prefix.as_bytes())) {
             let FileEntry { kind, path, .. } = entry?;
             ensure!(
                 kind == "directory",
@@ -313,7 +314,7 @@ fn require_no_files(node: &Node) -> anyhow::Result<()> {
         }
     }
     ensure!(
-        query::<Vec<MountView>>(node, "/mounts")?.is_empty(),
+        query(node, ListMounts { all: None })?.is_empty(),
         "the mounts that `quorumfs mounts` lists may have uncommitted files; unmount or evict them first"
     );
     Ok(())
@@ -344,9 +345,9 @@ fn remove_member(wanted: &LeaveArgs) -> anyhow::Result<bool> {
                     slots: [slot].into(),
                     ..RemoveRequest::default()
                 };
-                match peer.post("/membership/remove", &request) {
+                match peer.reply(RemoveMembers { body: &request }) {
                     Ok(response) => {
-                        let MembershipView { removal, warning, .. } = decode(&response)?;
+                        let MembershipView { removal, warning, .. } = response.decode()?;
                         for text in warning.iter().chain(&removal) {
                             say_aside!("{text}");
                         }
@@ -356,7 +357,7 @@ fn remove_member(wanted: &LeaveArgs) -> anyhow::Result<bool> {
                         retry = patience();
                         continue;
                     }
-                    Err(error) if has_error_code(&error, "membership_refused") => return Err(error),
+                    Err(error) if has_error_code(&error, ErrorCode::MembershipRefused) => return Err(error),
                     Err(error) => error,
                 }
             }
@@ -385,7 +386,7 @@ enum MemberStatus {
 }
 
 fn member_status(node: &Node) -> anyhow::Result<MemberStatus> {
-    let own: StatusReport = query(node, "/status")?;
+    let own = query(node, GetStatus)?;
     if own.health.is_some_and(|health| health.removed) {
         return Ok(MemberStatus::Removed);
     }
@@ -397,7 +398,7 @@ fn member_status(node: &Node) -> anyhow::Result<MemberStatus> {
     let mut problems = Vec::from_iter(own.reason);
     for member in own.members.iter().filter(|member| member.slot != slot) {
         let peer = node.at(&member.http_address);
-        match local_node::confirm_quorum(&peer).and_then(|()| query::<StatusReport>(&peer, "/status")) {
+        match local_node::confirm_quorum(&peer).and_then(|()| query(&peer, GetStatus)) {
             Ok(status) if status.cluster_id == own.cluster_id && !status.members.is_empty() => {
                 // A removal names a slot, which may belong to another machine by now.
                 let holders = Vec::from_iter(status.members.iter().filter(|member| member.slot == slot));

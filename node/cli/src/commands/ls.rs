@@ -4,9 +4,12 @@ use std::io::{self, IsTerminal as _, Write as _};
 
 use clap::Args;
 use itertools::Itertools as _;
+use quorumfs_api::endpoints::ListFiles;
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::files::FileEntry;
+use quorumfs_api_client::files;
 use quorumfs_api_client::files::entries;
-use quorumfs_api_client::{Node, encoded, has_error_code};
+use quorumfs_api_client::{Node, has_error_code};
 use quorumfs_local::output::{columns, for_stdout, printable, size};
 use serde_json::Value;
 
@@ -51,7 +54,7 @@ fn line_of(entry: &FileEntry, name: &str, long: bool) -> String {
 /// prefix.
 pub fn run(node: &Node, wanted: &LsArgs, json: bool) -> anyhow::Result<()> {
     let mut output = io::stdout().lock();
-    let all_below = format!("prefix={}", encoded(&wanted.prefix));
+    let all_below = files::with_prefix(wanted.prefix.as_bytes());
     if json {
         let all = entries(node, all_below).collect::<anyhow::Result<Vec<Value>>>()?;
         return Ok(writeln!(output, "{}", for_stdout(&Value::from(all).to_string()))?);
@@ -81,7 +84,8 @@ pub fn run(node: &Node, wanted: &LsArgs, json: bool) -> anyhow::Result<()> {
 /// Returns the output lines for a directory or, if no such directory exists, for the names that start with
 /// the prefix.
 fn one_directory(node: &Node, wanted: &LsArgs) -> anyhow::Result<Vec<String>> {
-    let lines = |query: &str| -> anyhow::Result<Vec<String>> {
+    let prefix = wanted.prefix.as_bytes();
+    let lines = |listing: ListFiles<'_>| -> anyhow::Result<Vec<String>> {
         let line = |entry: FileEntry| {
             line_of(
                 &entry,
@@ -89,14 +93,14 @@ fn one_directory(node: &Node, wanted: &LsArgs) -> anyhow::Result<Vec<String>> {
                 wanted.long,
             )
         };
-        entries(node, format!("{query}={}", encoded(&wanted.prefix)))
-            .map_ok(line)
-            .collect()
+        entries(node, listing).map_ok(line).collect()
     };
-    match lines("dir") {
-        Err(none) if has_error_code(&none, "not_found") => Some(lines("recursive=false&prefix")?)
-            .filter(|lines| !lines.is_empty())
-            .ok_or(none),
+    match lines(files::in_directory(prefix)) {
+        Err(none) if has_error_code(&none, ErrorCode::NotFound) => {
+            Some(lines(files::names_with_prefix(prefix))?)
+                .filter(|lines| !lines.is_empty())
+                .ok_or(none)
+        }
         lines => lines,
     }
 }

@@ -10,13 +10,13 @@ use clap::Subcommand;
 use clap::builder::NonEmptyStringValueParser;
 use itertools::Itertools as _;
 use quorumfs_api::access::CredentialView;
+use quorumfs_api::endpoints::{FenceMachine, ListMachines, UnfenceMachine};
 use quorumfs_api::machines::{FenceReport, MachineView, select};
-use quorumfs_api_client::{Connection, Node, decode, encoded, json_of, present};
+use quorumfs_api_client::{Connection, Node, present};
 use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::{confirm, print, print_result, printable, say, say_aside, text_table};
 use quorumfs_runtime::this_machine;
-use reqwest::Method;
 
 #[derive(Debug, Subcommand)]
 pub enum MachinesAction {
@@ -45,9 +45,10 @@ pub enum MachinesAction {
 }
 
 pub fn run(connection: &Connection, action: Option<&MachinesAction>, json: bool) -> anyhow::Result<ExitCode> {
-    let (method, name) = match action.unwrap_or(&MachinesAction::List) {
+    let is_fencing = matches!(action, Some(MachinesAction::Fence { .. }));
+    let response = match action.unwrap_or(&MachinesAction::List) {
         MachinesAction::List => {
-            let listed = Node::of(connection)?.json("/machines")?;
+            let listed = Node::of(connection)?.reply(ListMachines)?;
             return present(&listed, json, |all: Vec<_>| print(&listing(&all))).map(|()| ExitCode::SUCCESS);
         }
         MachinesAction::Id => {
@@ -62,18 +63,20 @@ pub fn run(connection: &Connection, action: Option<&MachinesAction>, json: bool)
             return Ok(ExitCode::SUCCESS);
         }
         MachinesAction::Fence { machine, yes } => {
-            agree(&Node::of(connection)?, machine, *yes)?;
-            (Method::POST, machine)
+            let node = Node::of(connection)?;
+            agree(&node, machine, *yes)?;
+            node.reply(FenceMachine { name: machine })?
         }
-        MachinesAction::Unfence { machine } => (Method::DELETE, machine),
+        MachinesAction::Unfence { machine } => {
+            Node::of(connection)?.reply(UnfenceMachine { name: machine })?
+        }
     };
-    let path = format!("/machines/{}/fence", encoded(name).replace('/', "%2F"));
-    let response = json_of(Node::of(connection)?.send(&method, &path)?)?;
-    let is_complete = decode::<FenceReport>(&response)?.gaps.is_empty();
+
+    let is_complete = response.decode()?.gaps.is_empty();
     present(&response, json, |report: FenceReport| {
         for machine in report.machines.iter().filter(|machine| machine.id.is_some()) {
-            let state = match (&method, &machine.fenced) {
-                (&Method::POST, _) => "is fenced until `quorumfs machines unfence`",
+            let state = match (is_fencing, &machine.fenced) {
+                (true, _) => "is fenced until `quorumfs machines unfence`",
                 (_, Some(_)) => {
                     "can mount again. Its earlier mounts stay fenced, so unmount those first, and stop and start its containers"
                 }
@@ -93,7 +96,7 @@ pub fn run(connection: &Connection, action: Option<&MachinesAction>, json: bool)
 
 /// Shows the plan if this name may mean several machines, and fails if the user on a terminal declines it.
 fn agree(node: &Node, name: &str, yes: bool) -> anyhow::Result<()> {
-    let all: Vec<MachineView> = node.get("/machines")?;
+    let all = node.call(ListMachines)?;
     let known = Vec::from_iter(select(&all, name).into_iter().filter(|found| found.id.is_some()));
     if known.len() > 1 || known.iter().any(|found| found.hosts.len() > 1) {
         say_aside!(

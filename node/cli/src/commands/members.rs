@@ -6,8 +6,12 @@ use anyhow::{bail, ensure};
 use bytesize::ByteSize;
 use clap::{Subcommand, value_parser};
 use itertools::Itertools as _;
+use quorumfs_api::endpoints::{
+    AddMember, ChangeMember, GetLayout, GetMembership, RemoveMembers, SetMaintenance, SetReplicas,
+    TransferLeader,
+};
 use quorumfs_api::membership::{
-    AddRequest, LayoutView, MaintenanceRequest, MemberView, MembershipView, RemoveRequest, ReplicasRequest,
+    AddRequest, MaintenanceRequest, MemberView, MembershipView, RemoveRequest, ReplicasRequest,
     SetMemberRequest, TransferRequest, TransferView,
 };
 use quorumfs_api_client::{Node, present};
@@ -89,7 +93,7 @@ pub enum MembersAction {
 /// any more.
 fn slot_of(node: &Node, name: &str) -> anyhow::Result<u16> {
     name.parse()
-        .or_else(|_| slot_among(&node.get::<MembershipView>("/membership")?.members, name))
+        .or_else(|_| slot_among(&node.call(GetMembership)?.members, name))
 }
 
 /// Finds a member by its address, its host, or its host without the domain.
@@ -123,11 +127,11 @@ pub fn confirm_removal(node: &Node, slots: &[u16]) -> anyhow::Result<()> {
         mut members,
         failures_tolerated,
         ..
-    } = node.get("/membership")?;
+    } = node.call(GetMembership)?;
     if failures_tolerated == 0 {
         return Ok(());
     }
-    let layout: LayoutView = node.get("/layout")?;
+    let layout = node.call(GetLayout)?;
     let is_leaving = |slot: u16| {
         layout
             .members
@@ -148,15 +152,14 @@ pub fn confirm_removal(node: &Node, slots: &[u16]) -> anyhow::Result<()> {
 
 pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::Result<()> {
     let Some(action) = action else {
-        return present(&node.json("/membership")?, json, show);
+        return present(&node.reply(GetMembership)?, json, show);
     };
     let membership = match *action {
-        MembersAction::Add { ref address } => node.post(
-            "/membership/add",
-            &AddRequest {
+        MembersAction::Add { ref address } => node.reply(AddMember {
+            body: &AddRequest {
                 grpc_address: address.clone(),
             },
-        ),
+        }),
         MembersAction::Remove {
             ref slots,
             cancel,
@@ -172,7 +175,7 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
                 cancel,
                 accept_loss: accept_loss && !cancel,
             };
-            let response = node.post("/membership/remove", &request)?;
+            let response = node.reply(RemoveMembers { body: &request })?;
             if !cancel && node.ca_file.is_some() {
                 say_aside!("{REVOCATION}");
             }
@@ -189,7 +192,7 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
                 zone: (zone.is_some() || no_zone).then(|| zone.clone()),
                 weight_bytes: weight.as_ref().map(|weight| weight.0),
             };
-            return present(&node.post("/membership/set", &request)?, json, layout::show);
+            return present(&node.reply(ChangeMember { body: &request })?, json, layout::show);
         }
         MembersAction::Maintenance {
             ref slot,
@@ -201,17 +204,19 @@ pub fn run(node: &Node, action: Option<&MembersAction>, json: bool) -> anyhow::R
                 seconds: if end { 0 } else { seconds },
             };
             return present(
-                &node.post("/membership/maintenance", &request)?,
+                &node.reply(SetMaintenance { body: &request })?,
                 json,
                 layout::show,
             );
         }
-        MembersAction::Replicas { count } => {
-            node.post("/membership/replicas", &ReplicasRequest { replicas: count })
-        }
+        MembersAction::Replicas { count } => node.reply(SetReplicas {
+            body: &ReplicasRequest { replicas: count },
+        }),
         MembersAction::TransferLeader { ref slot } => {
             let slot = slot.as_ref().map(|name| slot_of(node, name)).transpose()?;
-            let response = node.post("/membership/transfer-leader", &TransferRequest { slot })?;
+            let response = node.reply(TransferLeader {
+                body: &TransferRequest { slot },
+            })?;
             return present(&response, json, show_transfer);
         }
     };

@@ -4,9 +4,9 @@
 
 use clap::Subcommand;
 use quorumfs_api::access::{MountState, MountView};
-use quorumfs_api_client::{Node, encoded};
+use quorumfs_api::endpoints::{EvictMount, FenceMount, ListMounts};
+use quorumfs_api_client::Node;
 use quorumfs_local::output::{print, printable, say, size, text_table};
-use reqwest::Method;
 
 use crate::credentials;
 
@@ -50,11 +50,11 @@ pub fn run(node: &Node, all: bool, action: Option<&MountsAction>, json: bool) ->
         None => return list(node, all, json),
         Some(MountsAction::List(selection)) => return list(node, all || selection.all, json),
         Some(MountsAction::Evict { session }) => {
-            node.delete(&format!("/mounts/{}", encoded(session)))?;
+            node.call(EvictMount { session })?;
             "The session has ended, and its locks are released. A running mount reconnects; `quorumfs mounts fence` keeps it out."
         }
         Some(MountsAction::Fence { session }) => {
-            node.send(&Method::POST, &format!("/mounts/{}/fence", encoded(session)))?;
+            node.call(FenceMount { session })?;
             "The mount is fenced: it changes nothing and holds no locks. Stop its applications before you mount it again."
         }
     };
@@ -65,12 +65,12 @@ pub fn run(node: &Node, all: bool, action: Option<&MountsAction>, json: bool) ->
 }
 
 fn list(node: &Node, all: bool, json: bool) -> anyhow::Result<()> {
-    const ALL: &str = "/mounts?all=true";
     if json {
-        say!("{}", node.json(if all { ALL } else { "/mounts" })?);
+        let all = all.then_some(true);
+        say!("{}", node.reply(ListMounts { all })?.json);
         return Ok(());
     }
-    let mut mounts: Vec<MountView> = node.get(ALL)?;
+    let mut mounts = node.call(ListMounts { all: Some(true) })?;
     let hidden = mounts.extract_if(.., |mount| !all && mount.state != MountState::Active);
     let absent = hidden.filter(|mount| mount.state == MountState::Absent).count();
     if absent == 0 || !mounts.is_empty() {

@@ -2,9 +2,9 @@
 
 use anyhow::Context as _;
 use clap::Subcommand;
+use quorumfs_api::endpoints::{GetStatus, PublishBucket, WithdrawBucket};
 use quorumfs_api::files::StatusPublicBucket;
-use quorumfs_api::status::StatusReport;
-use quorumfs_api_client::{Node, decode, encoded, present};
+use quorumfs_api_client::{Node, decode, encoded};
 use quorumfs_local::output::{printable, say};
 
 #[derive(Debug, Subcommand)]
@@ -25,25 +25,30 @@ pub enum PublicAction {
 }
 
 pub fn run(node: &Node, action: Option<&PublicAction>, json: bool) -> anyhow::Result<()> {
-    let url = |path: &str| format!("/public-buckets/{}", encoded(path));
     match action {
         None | Some(PublicAction::List) => {
-            let status = node.json("/status")?;
+            let status = node.reply(GetStatus)?.json;
             let buckets = status.get("public_buckets").filter(|buckets| buckets.is_array());
             let buckets = buckets.context("the node is still starting")?;
-            present(buckets, json, |buckets: Vec<StatusPublicBucket>| {
-                if buckets.is_empty() {
-                    say!("No bucket is public; `quorumfs public add` publishes one.");
-                }
-                for bucket in &buckets {
-                    say!("{}", describe(bucket));
-                }
-            })
+            if json {
+                say!("{buckets}");
+                return Ok(());
+            }
+            let buckets: Vec<StatusPublicBucket> = decode(buckets)?;
+            if buckets.is_empty() {
+                say!("No bucket is public; `quorumfs public add` publishes one.");
+            }
+            for bucket in &buckets {
+                say!("{}", describe(bucket));
+            }
+            Ok(())
         }
         Some(PublicAction::Add { path }) => {
-            node.put(&url(path), &())?;
+            node.call(PublishBucket {
+                path: path.as_bytes(),
+            })?;
             if !json {
-                let status: StatusReport = decode(&node.json("/status")?)?;
+                let status = node.call(GetStatus)?;
                 let name = encoded(path.trim_end_matches('/').rsplit('/').next().unwrap_or_default());
                 match status.s3_endpoint {
                     Some(endpoint) => say!("Anybody can now read {endpoint}/{name}/KEY."),
@@ -54,7 +59,9 @@ pub fn run(node: &Node, action: Option<&PublicAction>, json: bool) -> anyhow::Re
             }
             Ok(())
         }
-        Some(PublicAction::Remove { path }) => node.delete(&url(path)),
+        Some(PublicAction::Remove { path }) => node.call(WithdrawBucket {
+            path: path.as_bytes(),
+        }),
     }
 }
 

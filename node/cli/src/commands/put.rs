@@ -1,5 +1,6 @@
 //! `quorumfs put`: uploads a file or directory, with its permissions and modification times.
 
+use std::ffi::OsStr;
 use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
@@ -11,9 +12,10 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::ensure;
 use clap::Args;
 use indicatif::ProgressBar;
+use quorumfs_api::endpoints::Upload;
 use quorumfs_api::files::{MODE_HEADER, MTIME_HEADER};
+use quorumfs_api_client::Node;
 use quorumfs_api_client::files::{make_directory_with, set_properties};
-use quorumfs_api_client::{Node, encoded};
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::say_aside;
 use quorumfs_local::progress;
@@ -37,14 +39,14 @@ pub struct PutArgs {
 
 /// Uploads the local path `from` to the cluster path `to`.
 pub fn run(node: &Node, from: &Path, to: &str) -> anyhow::Result<()> {
-    let mut to = encoded(to);
+    let mut to = to.trim_start_matches('/').as_bytes().to_vec();
     if from.as_os_str() == "-" {
         return node
-            .upload(&format!("/upload/{to}"), HeaderMap::new(), Body::new(io::stdin()))
+            .upload(Upload { path: &to }, HeaderMap::new(), Body::new(io::stdin()))
             .map(drop);
     }
-    if to.is_empty() || to.ends_with('/') {
-        to += &encoded(from.file_name().unwrap_or_default().as_bytes());
+    if to.is_empty() || to.ends_with(b"/") {
+        to.extend(from.file_name().unwrap_or_default().as_bytes());
     }
     let bar = progress::of_bytes(Some(0));
     let copied = match from.metadata().or_cannot("read", from)? {
@@ -58,8 +60,8 @@ pub fn run(node: &Node, from: &Path, to: &str) -> anyhow::Result<()> {
     copied
 }
 
-/// Uploads one file to the cluster path `to`, which must be percent-encoded.
-fn put_file(node: &Node, file: &Path, to: &str, bar: &ProgressBar) -> anyhow::Result<()> {
+/// Uploads one file to the cluster path `to`.
+fn put_file(node: &Node, file: &Path, to: &[u8], bar: &ProgressBar) -> anyhow::Result<()> {
     let content = File::open(file).or_cannot("read", file)?;
     let about = content.metadata().or_cannot("read", file)?;
     let mut headers = HeaderMap::new();
@@ -71,14 +73,15 @@ fn put_file(node: &Node, file: &Path, to: &str, bar: &ProgressBar) -> anyhow::Re
     } else {
         Body::new(content)
     };
-    node.upload(&format!("/upload/{to}"), headers, body).map(drop)
+    node.upload(Upload { path: to }, headers, body).map(drop)
 }
 
-fn put_directory(node: &Node, top: &Path, to: &str, bar: &ProgressBar) -> anyhow::Result<()> {
+fn put_directory(node: &Node, top: &Path, to: &[u8], bar: &ProgressBar) -> anyhow::Result<()> {
     let mut files = Vec::new();
     let mut made = Vec::new();
     let mut skipped = 0;
-    let mut directories = vec![(top.to_path_buf(), to.trim_end_matches('/').to_string())];
+    let slashes = to.iter().rev().take_while(|byte| **byte == b'/').count();
+    let mut directories = vec![(top.to_path_buf(), to[..to.len() - slashes].to_vec())];
     while let Some((directory, to)) = directories.pop() {
         let about = directory.metadata().or_cannot("read", &directory)?;
         // A private directory must not be open to others while it is filled.
@@ -87,8 +90,8 @@ fn put_directory(node: &Node, top: &Path, to: &str, bar: &ProgressBar) -> anyhow
         }
         for entry in directory.read_dir().or_cannot("read", &directory)? {
             let entry = entry.or_cannot("read", &directory)?;
-            let below = format!("{to}/{}", encoded(entry.file_name().as_bytes()));
-            let pair = (entry.path(), below.trim_start_matches('/').to_string());
+            let below = Path::new(OsStr::from_bytes(&to)).join(entry.file_name());
+            let pair = (entry.path(), below.into_os_string().into_encoded_bytes());
             match entry.metadata().or_cannot("read", &pair.0)? {
                 about if about.is_dir() => directories.push(pair),
                 about if about.is_file() => {
@@ -116,7 +119,7 @@ fn put_directory(node: &Node, top: &Path, to: &str, bar: &ProgressBar) -> anyhow
 
 /// Gives the new directory `to` the time of its original, and takes from its `mode` what that denies its
 /// owner.
-fn finish_directory(node: &Node, to: &str, original: &Metadata, mode: u32) -> anyhow::Result<()> {
+fn finish_directory(node: &Node, to: &[u8], original: &Metadata, mode: u32) -> anyhow::Result<()> {
     let mut properties = String::new();
     if let Ok(time @ 0..HTTP_SECONDS_END) = u64::try_from(original.mtime()) {
         let date = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(time));
@@ -133,7 +136,7 @@ fn finish_directory(node: &Node, to: &str, original: &Metadata, mode: u32) -> an
 }
 
 /// Uploads `files` concurrently, stopping at the first failure.
-fn put_files(node: &Node, files: &[(PathBuf, String)], bar: &ProgressBar) -> anyhow::Result<()> {
+fn put_files(node: &Node, files: &[(PathBuf, Vec<u8>)], bar: &ProgressBar) -> anyhow::Result<()> {
     let next = AtomicUsize::new(0);
     let work = || {
         while let Some((file, to)) = files.get(next.fetch_add(1, Ordering::Relaxed)) {

@@ -2,8 +2,9 @@
 
 use bytesize::ByteSize;
 use clap::Subcommand;
+use quorumfs_api::endpoints::{GetQuota, ListQuotas, RemoveQuota, SetQuota};
 use quorumfs_api::files::{DirectoryQuota, QuotaRequest, QuotaView};
-use quorumfs_api_client::{Node, encoded, present};
+use quorumfs_api_client::{Node, present};
 use quorumfs_local::output::Column::{Left, Right};
 use quorumfs_local::output::{print, say, size, table};
 
@@ -40,18 +41,28 @@ pub enum QuotaAction {
 }
 
 pub fn run(node: &Node, action: &QuotaAction, json: bool) -> anyhow::Result<()> {
-    let url = |path: &str| format!("/quota/{}", encoded(path));
     match action {
-        QuotaAction::List { path } => present(&node.json(&format!("/quotas/{}", encoded(path)))?, json, list),
-        QuotaAction::Get { path } => present(&node.json(&url(path))?, json, |quota| say!("{}", text(&quota))),
+        QuotaAction::List { path } => {
+            let path = path.as_bytes();
+            present(&node.reply(ListQuotas { path })?, json, list)
+        }
+        QuotaAction::Get { path } => {
+            let path = path.as_bytes();
+            present(&node.reply(GetQuota { path })?, json, |quota| {
+                say!("{}", text(&quota))
+            })
+        }
         QuotaAction::Set { path, bytes, inodes } => {
-            let limits = QuotaRequest {
+            let path = path.as_bytes();
+            let body = &QuotaRequest {
                 bytes: bytes.map(|bytes| bytes.as_u64()),
                 inodes: *inodes,
             };
-            node.put(&url(path), &limits).map(drop)
+            node.call(SetQuota { path, body })
         }
-        QuotaAction::Remove { path } => node.delete(&url(path)),
+        QuotaAction::Remove { path } => node.call(RemoveQuota {
+            path: path.as_bytes(),
+        }),
     }
 }
 

@@ -5,9 +5,11 @@ use std::io::IsTerminal as _;
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use jiff::ZonedDateTime;
+use quorumfs_api::endpoints::RestorePath;
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::snapshots::{RestoreChange, RestoreRequest, Restored, SnapshotView};
 use quorumfs_api_client::files::is_or_was_there;
-use quorumfs_api_client::{NoResponse, Node, decode, encoded, has_error_code, present};
+use quorumfs_api_client::{NoResponse, Node, has_error_code, present};
 use quorumfs_local::local_time::{parse, shown};
 use quorumfs_local::output::{confirm, option, printable, say, say_aside, size};
 
@@ -133,13 +135,17 @@ pub fn run(node: &Node, options: &RestoreArgs, json: bool) -> anyhow::Result<()>
                 depth,
                 dry_run,
             };
-            node.post(&format!("/restore/{}", encoded(path)), &body)
+            node.reply(RestorePath {
+                path: path.as_bytes(),
+                body: &body,
+            })
         };
         // Try `at` as a snapshot name first. A token that is restricted to a directory cannot list snapshots
         // to check this in advance.
         match (ask(at.or(named).map(String::from), None), at) {
             (Err(error), Some(at))
-                if has_error_code(&error, "no_snapshot") || has_error_code(&error, "invalid_name") =>
+                if has_error_code(&error, ErrorCode::NoSnapshot)
+                    || has_error_code(&error, ErrorCode::InvalidName) =>
             {
                 let time = parse(at, &now).with_context(|| {
                     format!("'{at}' is neither a snapshot nor a time such as 14:30, 'yesterday 18:00' or '10 minutes ago'")
@@ -151,7 +157,7 @@ pub fn run(node: &Node, options: &RestoreArgs, json: bool) -> anyhow::Result<()>
     };
     // If no version is given, the node rejects the request, so there is nothing to confirm.
     if is_root && !dry_run && at.or(named).is_some() && std::io::stdin().is_terminal() {
-        confirm_root(request(true).and_then(|response| decode(&response)).ok())?;
+        confirm_root(request(true).and_then(|response| response.decode()).ok())?;
     }
     let response = request(dry_run).map_err(|error| {
         if dry_run || !error.is::<NoResponse>() {

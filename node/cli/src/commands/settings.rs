@@ -3,7 +3,8 @@
 //! The node validates names and values, so this command also handles the settings of a later release.
 
 use clap::Args;
-use quorumfs_api::settings::{ClusterSettingsChange, ClusterSettingsView};
+use quorumfs_api::endpoints::{ChangeSettings, GetSettings};
+use quorumfs_api::settings::ClusterSettingsChange;
 use quorumfs_api_client::Node;
 use quorumfs_local::output::Column::Left;
 use quorumfs_local::output::{print, print_json, table};
@@ -22,12 +23,11 @@ pub struct SettingsArgs {
 /// Applies `changes`, and shows the resulting settings.
 pub fn run(node: &Node, changes: &[(String, Value)], json: bool) -> anyhow::Result<()> {
     if !changes.is_empty() {
-        node.put(
-            "/settings",
-            &ClusterSettingsChange(changes.iter().cloned().collect()),
-        )?;
+        node.call(ChangeSettings {
+            body: &ClusterSettingsChange(changes.iter().cloned().collect()),
+        })?;
     }
-    let settings: ClusterSettingsView = node.get("/settings")?;
+    let settings = node.call(GetSettings)?;
     if json {
         print_json(json!(settings));
         return Ok(());

@@ -6,7 +6,8 @@ use anyhow::{Context as _, ensure};
 use bytesize::ByteSize;
 use clap::Args;
 use quorumfs_api::access::{NewShare, ShareRequest};
-use quorumfs_api_client::{Node, encoded, present};
+use quorumfs_api::endpoints::CreateShare;
+use quorumfs_api_client::{Node, present};
 use quorumfs_local::local_time;
 use quorumfs_local::output::{say, say_aside};
 
@@ -51,14 +52,15 @@ pub fn run(node: &Node, wanted: &ShareArgs, json: bool) -> anyhow::Result<()> {
         wanted.path.split('/').any(|name| !matches!(name, "" | ".")),
         "the root of the filesystem cannot be shared; name a file or directory"
     );
-    let route = format!("/shares/{}", encoded(&wanted.path));
+    let path = wanted.path.as_bytes();
     let request = ShareRequest {
         seconds: Some(wanted.seconds),
         follow: wanted.follow,
         password: wanted.password.then(read_password).transpose()?,
         upload_bytes: wanted.upload.map(|size| size.as_u64()),
     };
-    present(&node.post(&route, &request)?, json, |made: NewShare| {
+    let made = node.reply(CreateShare { path, body: &request })?;
+    present(&made, json, |made: NewShare| {
         say!("{}", made.url);
         let place = made.token_id.map_or(", on nodes that require no token", |_| "");
         say_aside!(

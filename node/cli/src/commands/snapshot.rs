@@ -15,15 +15,18 @@ use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
+use quorumfs_api::endpoints::{
+    ChangeSnapshotSettings, CreateSnapshot, DeleteSnapshot, GetSnapshot, GetSnapshotSettings,
+    GetSnapshotSpace, ListSnapshots, LockSnapshot, SetSnapshotSchedule, StreamSnapshot,
+};
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::snapshots::{
     CreatedSnapshot, NewSnapshot, NewSnapshotLock, NewSnapshotSettings, ScheduleView, SnapshotsView,
 };
-use quorumfs_api_client::{Node, encoded, has_error_code, json_of, present};
-use quorumfs_backup::url_of;
+use quorumfs_api_client::{Node, has_error_code, present};
 use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::output::{print_json, say, say_aside};
 use quorumfs_local::progress;
-use reqwest::Method;
 use serde_json::json;
 
 use crate::values::rate;
@@ -219,13 +222,12 @@ pub fn run(
 ) -> anyhow::Result<ExitCode> {
     match action.unwrap_or(&SnapshotAction::List { long: false }) {
         SnapshotAction::Create { name } => {
-            let made = node()?.post(
-                "/snapshots",
-                &NewSnapshot {
+            let made = node()?.reply(CreateSnapshot {
+                body: &NewSnapshot {
                     name: name.clone(),
                     before_restore: false,
                 },
-            )?;
+            })?;
             present(&made, json, |made: CreatedSnapshot| {
                 for token in made.unfinished_tokens {
                     say_aside!(
@@ -236,7 +238,7 @@ pub fn run(
             })?;
         }
         SnapshotAction::List { long } => {
-            present(&node()?.json("/snapshots")?, json, |all: SnapshotsView| {
+            present(&node()?.reply(ListSnapshots)?, json, |all: SnapshotsView| {
                 if *long || io::stdout().is_terminal() {
                     report::list(&all.snapshots);
                 } else {
@@ -244,9 +246,11 @@ pub fn run(
                 }
             })?
         }
-        SnapshotAction::Show { name } => present(&node()?.json(&url_of(name))?, json, report::details)?,
+        SnapshotAction::Show { name } => {
+            present(&node()?.reply(GetSnapshot { name })?, json, report::details)?
+        }
         SnapshotAction::Space { name } => {
-            present(&node()?.json(&(url_of(name) + "/space"))?, json, report::space)?
+            present(&node()?.reply(GetSnapshotSpace { name })?, json, report::space)?
         }
         SnapshotAction::Lock(lock) => {
             let until = lock.until.map(|time| time.to_string());
@@ -255,14 +259,19 @@ pub fn run(
                 days: lock.days,
                 allow_long: lock.allow_long,
             };
-            let url = format!("{}/lock", url_of(&lock.name));
-            let locked = node()?.put(&url, &body)?;
-            present(&json_of(locked)?, json, report::lock)?;
+
+            let locked = node()?.reply(LockSnapshot {
+                name: &lock.name,
+                body: &body,
+            })?;
+            present(&locked, json, report::lock)?;
         }
         SnapshotAction::Settings(changes) => settings(&node()?, changes, json)?,
         SnapshotAction::Delete { names } => {
             let node = node()?;
-            names.iter().try_for_each(|name| node.delete(&url_of(name)))?;
+            names
+                .iter()
+                .try_for_each(|name| node.call(DeleteSnapshot { name }))?;
         }
         SnapshotAction::Schedule(changes) => schedule(&node()?, changes, json)?,
         SnapshotAction::Exclude { path } => omissions::exclude(&node()?, path, json)?,
@@ -289,13 +298,13 @@ fn settings(node: &Node, changes: &SettingsChanges, json: bool) -> anyhow::Resul
         mounts_may_delete: changes.mounts_may_delete,
     };
     if body != NewSnapshotSettings::default() {
-        node.put("/snapshot-settings", &body)?;
+        node.call(ChangeSnapshotSettings { body: &body })?;
     }
-    present(&node.json("/snapshot-settings")?, json, report::settings)
+    present(&node.reply(GetSnapshotSettings)?, json, report::settings)
 }
 
 fn schedule(node: &Node, changes: &ScheduleChanges, json: bool) -> anyhow::Result<()> {
-    let before = node.get::<SnapshotsView>("/snapshots")?.schedule;
+    let before = node.call(ListSnapshots)?.schedule;
     let count = |new: Option<u16>, old| if changes.off { 0 } else { new.unwrap_or(old) };
     let now = ScheduleView {
         minutes: count(changes.minutes, before.minutes),
@@ -310,7 +319,7 @@ fn schedule(node: &Node, changes: &ScheduleChanges, json: bool) -> anyhow::Resul
     // Always send `--off`: a cluster with no schedule yet looks the same, but is about to get the default
     // schedule.
     if now != before || changes.off {
-        node.put("/snapshot-schedule", &now)?;
+        node.call(SetSnapshotSchedule { body: &now })?;
     }
     let minutes = now.minutes;
     let hours = now.hours;
@@ -359,18 +368,15 @@ fn stream(node: &Node, options: &SendArgs) -> anyhow::Result<()> {
     let since = options.since.as_deref();
     if let Some(since) = since
         && node
-            .json(&url_of(since))
-            .is_err_and(|error| has_error_code(&error, "no_snapshot"))
+            .send(GetSnapshot { name: since })
+            .is_err_and(|error| has_error_code(&error, ErrorCode::NoSnapshot))
     {
         bail!(
             "the base snapshot '{since}' does not exist; use --to, or send a full backup to a new directory"
         );
     }
-    let query = since
-        .map(|since| format!("?since={}", encoded(since)))
-        .unwrap_or_default();
-    let url = format!("{}/stream{query}", url_of(&options.name));
-    let response = node.send_with(&Method::GET, &url, |request| {
+    let name = &options.name;
+    let response = node.send_with(StreamSnapshot { name, since }, |request| {
         if options.reuse {
             request.header("accept", "application/x-tar; format=2")
         } else {

@@ -6,6 +6,9 @@
 use std::process::ExitCode;
 
 use anyhow::Context as _;
+use quorumfs_api::endpoints::{
+    GetHealth, GetLayout, GetRecoveryStatus, GetRepairStatus, GetStatus, ListNodes,
+};
 use quorumfs_api::healing::{RecoveryStatus, RepairStatus};
 use quorumfs_api::health::{ClusterHealth, ClusterState, Survival};
 use quorumfs_api::membership::LayoutView;
@@ -60,12 +63,15 @@ impl Status {
     pub fn fetch(node: &Node) -> anyhow::Result<Status> {
         // Request `/nodes` first: it polls all members, so the health in `/status` is then current. A node
         // that is still starting serves only `/status`.
-        let nodes = node.json("/nodes").unwrap_or_else(|_| json!([]));
+        let nodes = node
+            .reply(ListNodes)
+            .map_or_else(|_| json!([]), |reply| reply.json);
         let members: Vec<NodeView> = decode(&nodes)?;
-        let status = node.json("/status")?;
-        let [probes, recovery, layout, repair] =
-            ["/health/status", "/recovery/status", "/layout", "/repair/status"]
-                .map(|path| node.json(path).unwrap_or_default());
+        let status = node.reply(GetStatus)?.json;
+        let probes = node.reply(GetHealth).map_or_default(|reply| reply.json);
+        let recovery = node.reply(GetRecoveryStatus).map_or_default(|reply| reply.json);
+        let layout = node.reply(GetLayout).map_or_default(|reply| reply.json);
+        let repair = node.reply(GetRepairStatus).map_or_default(|reply| reply.json);
         let mut notices = Vec::new();
         let repair = decode_optional::<RepairStatus>("repair", &repair, &mut notices)
             .filter(|repair| repair.unrepairable_chunks != 0);

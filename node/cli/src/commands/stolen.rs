@@ -22,9 +22,13 @@ use clap::Args;
 use itertools::Itertools as _;
 use jiff::Timestamp;
 use quorumfs_api::access::TokenView;
+use quorumfs_api::endpoints::{
+    EvictMount, GetAuthority, RemoveBackupJob, RemoveMembers, ReportTheft, RevokeInvitation, RevokeToken,
+};
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::identities::{AuthorityView, TheftRequest};
-use quorumfs_api::membership::{MembershipView, RemoveRequest};
-use quorumfs_api_client::{Connection, Node, decode, encoded, has_error_code};
+use quorumfs_api::membership::RemoveRequest;
+use quorumfs_api_client::{Connection, Node, has_error_code};
 use quorumfs_local::exit_codes::{ATTENTION, FAILED};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::{confirm, printable, say, say_aside};
@@ -103,9 +107,9 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
             node: plan.has_authority,
             stolen_unix_s,
         };
-        if let Err(error) = node.post("/thefts", &request) {
+        if let Err(error) = node.reply(ReportTheft { body: &request }) {
             // Elsewhere, a repetition must still find the member.
-            may_remove = has_error_code(&error, "no_authority");
+            may_remove = has_error_code(&error, ErrorCode::NoAuthority);
             failures.push(explain(&error));
         }
     }
@@ -120,14 +124,14 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
                 ..TheftRequest::default()
             };
             // This only helps a repetition, and the other requests report any lasting cause.
-            let _ = node.post("/thefts", &by_id);
+            let _ = node.reply(ReportTheft { body: &by_id });
         }
     }
     let is_shut_out = failures.is_empty();
     failures.extend(revoke_tokens(&node, &plan.tokens));
     for invitation in &plan.invitations {
         failures.extend(
-            node.delete(&format!("/invitations/{}", invitation.id))
+            node.call(RevokeInvitation { id: &invitation.id })
                 .err()
                 .map(|error| format!("{error:#}")),
         );
@@ -146,7 +150,7 @@ pub fn run(connection: &Connection, wanted: &StolenArgs, json: bool) -> anyhow::
         });
         for session in &plan.sessions {
             // The session would otherwise expire, and keep its locks until then.
-            let _ = node.delete(&format!("/mounts/{}", encoded(session)));
+            let _ = node.call(EvictMount { session });
         }
         let rotated = (is_shut_out && must_rotate).then(|| rotate(connection, wanted));
         let rotated = rotated.map(|result| result.unwrap_or_else(|error| vec![format!("{error:#}")]));
@@ -196,7 +200,7 @@ fn is_revoking_itself(connection: &Connection, node: &Node, plan: &Plan) -> bool
 
 /// Returns the remedy if the cluster cannot replace its CA by itself, and the machine may have that CA's key.
 fn foreign_authority(connection: &Connection, plan: &Plan) -> Option<String> {
-    let state = Node::of(connection).and_then(|node| node.get::<AuthorityView>("/authority"));
+    let state = Node::of(connection).and_then(|node| node.call(GetAuthority));
     if !state.is_ok_and(|state| state.fingerprint.is_none() && state.rotation.is_none()) {
         return None;
     }
@@ -264,7 +268,7 @@ fn agree(wanted: &StolenArgs, plan: &Plan, is_new: bool, successor: Option<Strin
 
 /// Says why the certificates of the machine are not revoked, and what to do instead.
 fn explain(error: &anyhow::Error) -> String {
-    if has_error_code(error, "no_authority") {
+    if has_error_code(error, ErrorCode::NoAuthority) {
         "this cluster does not use TLS, so any machine that reaches it can mount all files; keep the machine off its network".into()
     } else {
         format!("{error:#}")
@@ -274,12 +278,11 @@ fn explain(error: &anyhow::Error) -> String {
 /// Returns the failures.
 fn revoke_tokens(node: &Node, tokens: &[TokenView]) -> Vec<String> {
     let revoke = |token: &TokenView| {
-        let path = match token.scope.as_str() {
-            "backup" => format!("/backups/{}", encoded(&token.name)),
-            _ => format!("/tokens/{}", token.id),
+        let revoked = match token.scope.as_str() {
+            "backup" => node.call(RemoveBackupJob { name: &token.name }),
+            _ => node.call_unless(ErrorCode::NoSuchToken, RevokeToken { id: &token.id }),
         };
-        node.delete_unless("no_such_token", &path)
-            .with_context(|| format!("cannot revoke {}", credentials::of_token(token).text))
+        revoked.with_context(|| format!("cannot revoke {}", credentials::of_token(token).text))
     };
     let mut failures = Vec::new();
     for some in tokens.chunks(PARALLEL_MAX) {
@@ -301,10 +304,7 @@ fn remove(node: &Node, slot: u16) -> Option<String> {
         slots: [slot].into(),
         ..RemoveRequest::default()
     };
-    match node
-        .post("/membership/remove", &request)
-        .and_then(|view| decode::<MembershipView>(&view))
-    {
+    match node.call(RemoveMembers { body: &request }) {
         Ok(view) => {
             for note in view.warning.iter().chain(&view.removal) {
                 say_aside!("{note}");
@@ -320,7 +320,7 @@ fn remove(node: &Node, slot: u16) -> Option<String> {
 /// Finishes the rotation that the cluster has begun, unless that would end mounts that are in use. Returns
 /// what is left to do.
 fn rotate(connection: &Connection, wanted: &StolenArgs) -> anyhow::Result<Vec<String>> {
-    let state: AuthorityView = Node::of(connection)?.get("/authority")?;
+    let state: AuthorityView = Node::of(connection)?.call(GetAuthority)?;
     let Some(begun) = state
         .rotation
         .filter(|begun| begun.stolen_at.is_some() && begun.stage != "withdraw")

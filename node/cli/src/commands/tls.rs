@@ -16,8 +16,10 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::{Args, Subcommand, value_parser};
-use quorumfs_api::identities::{AdoptRequest, AuthorityView, CertificateRequest, NewCertificate};
-use quorumfs_api_client::{Connection, Node, decode, has_error_code, json_of, present};
+use quorumfs_api::endpoints::{AdoptAuthority, GetAuthority, IssueCertificate, ListCertificates};
+use quorumfs_api::errors::ErrorCode;
+use quorumfs_api::identities::{AdoptRequest, AuthorityView, CertificateRequest};
+use quorumfs_api_client::{Connection, Node, has_error_code, present};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::output::{option, printable, quoted, say, say_aside};
 use quorumfs_local::settings::{CA_DIRECTORY, Settings};
@@ -130,10 +132,10 @@ pub fn run(connection: &Connection, options: &TlsArgs, json: bool) -> anyhow::Re
         TlsAction::Mount { name } => return issue(subject(name, "mount", NO_HOSTS)?),
         TlsAction::Admin { name } => return issue(subject(name, "admin", NO_HOSTS)?),
         TlsAction::Rotate(wanted) => return rotation::run(connection, wanted, json),
-        TlsAction::Status => Node::of(connection)?.json("/authority")?,
+        TlsAction::Status => Node::of(connection)?.reply(GetAuthority)?,
         TlsAction::List => {
             return present(
-                &Node::of(connection)?.json("/certificates")?,
+                &Node::of(connection)?.reply(ListCertificates)?,
                 json,
                 revocation::list,
             );
@@ -148,7 +150,9 @@ pub fn run(connection: &Connection, options: &TlsArgs, json: bool) -> anyhow::Re
                 "name the CA's directory with --dir; if its key is lost, run `quorumfs tls rotate`",
             )?;
             let reserved_slots = reserved_slots(dir)?.into_values().collect();
-            let state = json_of(node.put("/authority", &AdoptRequest { key, reserved_slots })?)?;
+            let state = node.reply(AdoptAuthority {
+                body: &AdoptRequest { key, reserved_slots },
+            })?;
             for text in doctor::settings_of_nodes(connection) {
                 say_aside!("{text}");
             }
@@ -217,10 +221,7 @@ impl<'a> Signer<'a> {
             .is_none_or(|trusted| own.iter().any(|own| trusted.contains(own)));
         let cluster = |timeout| {
             let node = Node::of(connection)?;
-            anyhow::Ok((
-                node.with_timeout(timeout).get::<AuthorityView>("/authority")?,
-                node,
-            ))
+            anyhow::Ok((node.with_timeout(timeout).call(GetAuthority)?, node))
         };
         let has_cluster = trusted.is_some() || !connection.node.is_empty();
         let has_key = dir.join(CA_KEY).exists();
@@ -252,7 +253,7 @@ impl<'a> Signer<'a> {
                     let cluster = (is_held && state.rotation.is_none()).then_some(node);
                     return Ok((Signer::Directory(dir, cluster), Some(state)));
                 }
-                Err(error) if has_error_code(&error, "no_authority") => {}
+                Err(error) if has_error_code(&error, ErrorCode::NoAuthority) => {}
                 Err(_) => say_aside!("cannot ask the cluster, so a revoked key would not be noticed here"),
             }
         }
@@ -294,7 +295,7 @@ impl<'a> Signer<'a> {
                     public_key: BASE64_STANDARD.encode(public_key),
                     days,
                 };
-                Ok(decode::<NewCertificate>(&node.post("/certificates", &request)?)?.certificate)
+                Ok(node.call(IssueCertificate { body: &request })?.certificate)
             }
         }
     }

@@ -6,11 +6,14 @@ use anyhow::{Context as _, ensure};
 use clap::Subcommand;
 use itertools::Itertools as _;
 use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
+use quorumfs_api::endpoints::{
+    EndScope, GetOwnS3Credentials, GetS3Credentials, GrantDirectory, ListTokens, ListUnusedScopes,
+    RevokeToken,
+};
 use quorumfs_api_client::tokens::create;
-use quorumfs_api_client::{Node, decode, encoded, present};
+use quorumfs_api_client::{Node, present};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::{print, printable, say, size, text_table};
-use reqwest::Method;
 
 use crate::credentials::{self, access, owner_suffix, reach};
 use crate::values::{account_name, to_minutes};
@@ -141,7 +144,7 @@ fn label(token: &TokenView) -> String {
 
 pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> {
     match action {
-        TokenAction::List => present(&node.json("/tokens")?, json, list)?,
+        TokenAction::List => present(&node.reply(ListTokens)?, json, list)?,
         TokenAction::Create {
             name,
             scope,
@@ -177,60 +180,69 @@ pub fn run(node: &Node, action: &TokenAction, json: bool) -> anyhow::Result<()> 
             };
             let made = create(node, &wanted)?;
             if json {
-                say!("{made}")
+                say!("{}", made.json)
             } else if let Some(format) = s3 {
-                let keys = decode::<NewToken>(&made)?
-                    .s3
-                    .context("the response has no S3 keys")?;
+                let keys = made.decode()?.s3.context("the response has no S3 keys")?;
                 s3_keys::print(node, &keys, *format)?
             } else {
-                let NewToken { token, login_url, .. } = decode(&made)?;
+                let NewToken { token, login_url, .. } = made.decode()?;
                 say!("{}", login_url.filter(|_| *link).unwrap_or(token))
             }
         }
         TokenAction::Forget {
             directory: Some(path),
-        } => node.delete(&format!("/scopes/{}", encoded(path.trim_end_matches('/'))))?,
+        } => node.call(EndScope {
+            path: path.trim_end_matches('/').as_bytes(),
+        })?,
         TokenAction::Forget { directory: None } => {
-            present(&node.json("/scopes")?, json, |paths: Vec<String>| {
+            present(&node.reply(ListUnusedScopes)?, json, |paths: Vec<String>| {
                 for path in paths {
                     say!("/{}", printable(&path));
                 }
             })?
         }
         TokenAction::Grant { id, directory } => {
-            let name = encoded(directory.trim().trim_matches('/')).replace('/', "%2F");
-            node.send(&Method::PUT, &format!("{}/directories/{name}", url_of(node, id)?))?;
+            let name = directory.trim().trim_matches('/');
+            node.call(GrantDirectory {
+                id: &id_of(node, id)?,
+                name,
+            })?;
         }
         TokenAction::S3 { id, format } => {
-            let token = id.as_ref().map(|name| url_of(node, name)).transpose()?;
-            let keys = node.json(&format!("{}/s3-credentials", token.unwrap_or_default()))?;
+            let keys = match id {
+                Some(name) => node.reply(GetS3Credentials {
+                    id: &id_of(node, name)?,
+                })?,
+                None => node.reply(GetOwnS3Credentials)?,
+            };
             if json {
-                say!("{keys}")
+                say!("{}", keys.json)
             } else {
-                s3_keys::print(node, &decode(&keys)?, *format)?
+                s3_keys::print(node, &keys.decode()?, *format)?
             }
         }
         TokenAction::Revoke { ids } => {
             // A mistake in one name revokes nothing.
-            let urls: Vec<String> = ids.iter().map(|name| url_of(node, name)).try_collect()?;
-            let ids = Vec::from_iter(urls.iter().map(|url| url.trim_start_matches("/tokens/")));
+            let ids: Vec<String> = ids.iter().map(|name| id_of(node, name)).try_collect()?;
+            let ids: Vec<&str> = ids.iter().map(String::as_str).collect();
             credentials::revoke_and_report(node, &ids, || {
-                urls.iter().unique().try_for_each(|url| node.delete(url))
+                ids.iter()
+                    .unique()
+                    .try_for_each(|id| node.call(RevokeToken { id }))
             })?;
         }
     }
     Ok(())
 }
 
-/// Returns the route of the token with this ID or name.
-fn url_of(node: &Node, name: &str) -> anyhow::Result<String> {
+/// Returns the ID of the token with this ID or name.
+fn id_of(node: &Node, name: &str) -> anyhow::Result<String> {
     let is_number = u64::from_str_radix(name, 16).is_ok();
     // No name can hide an ID, and a node that lags may not list the token yet.
     let tokens: Vec<TokenView> = if is_number && name.len() == 16 {
         Vec::new()
     } else {
-        node.get("/tokens")?
+        node.call(ListTokens)?
     };
     let id = match &tokens.iter().filter(|token| token.name == name).collect_vec()[..] {
         [] if is_number => name,
@@ -255,7 +267,7 @@ fn url_of(node: &Node, name: &str) -> anyhow::Result<String> {
             )
         }
     };
-    Ok(format!("/tokens/{}", encoded(id)))
+    Ok(id.to_string())
 }
 
 fn list(tokens: Vec<TokenView>) {

@@ -10,11 +10,11 @@ use bytesize::ByteSize;
 use clap::Subcommand;
 use itertools::Itertools as _;
 use quorumfs_api::access::{LINK_SCOPE, PASSWORD_SCOPE, TokenView};
+use quorumfs_api::endpoints::{AddUser, ListGroups, ListTokens, ListUsers, RemoveUser, ResetPassword};
 use quorumfs_api::people::{GroupView, PasswordLink, RemovedUser, UserRequest, UserView};
-use quorumfs_api_client::{Node, json_of, present};
+use quorumfs_api_client::{Node, present};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::{confirm, print, printable, say, say_aside, text_table};
-use reqwest::Method;
 
 use crate::credentials;
 use crate::values::{account_name, to_minutes};
@@ -68,7 +68,7 @@ pub enum UserAction {
 
 pub fn run(node: &Node, action: Option<&UserAction>, json: bool) -> anyhow::Result<()> {
     match action.unwrap_or(&UserAction::List) {
-        UserAction::List => present(&node.json("/users")?, json, list),
+        UserAction::List => present(&node.reply(ListUsers)?, json, list),
         UserAction::Add {
             name,
             groups,
@@ -85,7 +85,8 @@ pub fn run(node: &Node, action: Option<&UserAction>, json: bool) -> anyhow::Resu
                 home: home.clone(),
                 quota_bytes: quota.map(|size| size.as_u64()),
             };
-            present(&node.post("/users", &request)?, json, |link: PasswordLink| {
+            let link = node.reply(AddUser { body: &request })?;
+            present(&link, json, |link: PasswordLink| {
                 say_aside!(
                     "added {name}, with the ID {} and the home /{}",
                     link.user.uid,
@@ -99,8 +100,8 @@ pub fn run(node: &Node, action: Option<&UserAction>, json: bool) -> anyhow::Resu
             })
         }
         UserAction::Password { name } => {
-            let link = json_of(node.send(&Method::POST, &format!("/users/{name}/password"))?)?;
-            let mut kept: Vec<TokenView> = node.get("/tokens")?;
+            let link = node.reply(ResetPassword { name })?;
+            let mut kept = node.call(ListTokens)?;
             kept.retain(|token| token.user.as_ref() == Some(name) && token.scope != PASSWORD_SCOPE);
             if !kept.is_empty() {
                 say_aside!(
@@ -114,14 +115,14 @@ pub fn run(node: &Node, action: Option<&UserAction>, json: bool) -> anyhow::Resu
             if links_to.is_none() && !yes && std::io::stdin().is_terminal() {
                 confirm_end_of_links(node, name)?;
             }
-            let query = links_to
-                .as_ref()
-                .map_or_default(|heir| format!("?links_to={heir}"));
-            let removed = json_of(node.send(&Method::DELETE, &format!("/users/{name}{query}"))?)?;
+            let removed = node.reply(RemoveUser {
+                name,
+                links_to: links_to.as_deref(),
+            })?;
             present(&removed, json, |removed| report_removal(name, &removed))
         }
         UserAction::Export => {
-            let (users, groups) = (node.get::<Vec<_>>("/users")?, node.get::<Vec<_>>("/groups")?);
+            let (users, groups) = (node.call(ListUsers)?, node.call(ListGroups)?);
             require_same_ids(&users, &groups)?;
             print(&sysusers(&users, &groups));
             Ok(())
@@ -147,7 +148,7 @@ fn lines(tokens: &[TokenView]) -> String {
 }
 
 fn confirm_end_of_links(node: &Node, name: &str) -> anyhow::Result<()> {
-    let mut links: Vec<TokenView> = node.get("/tokens")?;
+    let mut links = node.call(ListTokens)?;
     links.retain(|link| link.scope == LINK_SCOPE && link.user.as_deref() == Some(name));
     if !links.is_empty() {
         say_aside!("{name} has share links:{}", lines(&links));

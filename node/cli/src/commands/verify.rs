@@ -4,8 +4,9 @@ use std::process::ExitCode;
 
 use clap::Args;
 use itertools::Itertools as _;
-use quorumfs_api::healing::{FileResult, FileState, NodeResult, VerifyRequest};
-use quorumfs_api_client::{Node, decode};
+use quorumfs_api::endpoints::VerifyFile;
+use quorumfs_api::healing::{FileState, NodeResult, VerifyRequest};
+use quorumfs_api_client::Node;
 use quorumfs_local::exit_codes::attention_if;
 use quorumfs_local::output::{printable, say};
 use quorumfs_local::progress;
@@ -24,17 +25,16 @@ pub fn run(node: &Node, path: &str, json: bool) -> anyhow::Result<ExitCode> {
     let bar = progress::of_bytes(None);
     // A large file takes several requests.
     loop {
-        let response = node.post(
-            "/repair/verify",
-            &VerifyRequest {
+        let response = node.reply(VerifyFile {
+            body: &VerifyRequest {
                 file_path: path.into(),
                 from,
             },
-        )?;
+        })?;
         if json {
-            say!("{response}");
+            say!("{}", response.json);
         }
-        let result: FileResult = decode(&response)?;
+        let result = response.decode()?;
         worst = worst.max(result.state);
         add(&mut totals, result.nodes);
         if result.verified_to >= result.size || result.verified_to <= from {

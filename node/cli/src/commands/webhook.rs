@@ -4,10 +4,10 @@ use std::io::IsTerminal as _;
 
 use anyhow::Context as _;
 use clap::Subcommand;
+use quorumfs_api::endpoints::{GetWebhook, RemoveWebhook, SetWebhook, TestWebhook};
 use quorumfs_api::health::{WebhookRequest, WebhookTest, WebhookView};
-use quorumfs_api_client::{Node, json_of, present};
+use quorumfs_api_client::{Node, Reply, present};
 use quorumfs_local::output::{printable, say, say_aside};
-use reqwest::Method;
 
 #[derive(Debug, Subcommand)]
 pub enum WebhookAction {
@@ -29,8 +29,8 @@ pub fn run(node: &Node, action: Option<&WebhookAction>, json: bool) -> anyhow::R
     match action {
         None | Some(WebhookAction::Show) => show(node, json),
         Some(WebhookAction::Set { url }) => set(node, url.as_deref(), json),
-        Some(WebhookAction::Test) => tested(node.send(&Method::POST, "/webhook/test")?, "", json),
-        Some(WebhookAction::Remove) => node.delete("/webhook").and_then(|()| show(node, json)),
+        Some(WebhookAction::Test) => tested(node.reply(TestWebhook)?, "", json),
+        Some(WebhookAction::Remove) => node.call(RemoveWebhook).and_then(|()| show(node, json)),
     }
 }
 
@@ -46,20 +46,22 @@ fn set(node: &Node, url: Option<&str>, json: bool) -> anyhow::Result<()> {
             .context("cannot read the URL")?;
     }
     tested(
-        node.put("/webhook", &WebhookRequest { url })?,
+        node.reply(SetWebhook {
+            body: &WebhookRequest { url },
+        })?,
         "The webhook is stored, and ",
         json,
     )
 }
 
-fn tested(response: reqwest::blocking::Response, preface: &str, json: bool) -> anyhow::Result<()> {
-    present(&json_of(response)?, json, |WebhookTest { slot, host }| {
+fn tested(reply: Reply<WebhookTest>, preface: &str, json: bool) -> anyhow::Result<()> {
+    present(&reply, json, |WebhookTest { slot, host }| {
         say!("{preface}{host} accepted a test message from node {slot}")
     })
 }
 
 fn show(node: &Node, json: bool) -> anyhow::Result<()> {
-    present(&node.json("/webhook")?, json, |view: WebhookView| {
+    present(&node.reply(GetWebhook)?, json, |view: WebhookView| {
         match view.url {
             Some(url) => say!("{}", printable(&url)),
             None => say_aside!("the cluster has no webhook; `quorumfs webhook set URL` sets one"),

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::{Args, value_parser};
-use quorumfs_api::status::StatusReport;
-use quorumfs_api_client::{Identity, Node, decode, json_of};
+use quorumfs_api::endpoints::{CheckAlive, GetStatus, Request};
+use quorumfs_api_client::{Identity, Node};
 use quorumfs_local::invitation::Credentials;
 use quorumfs_local::output::say_aside;
 use quorumfs_local::progress::poll;
@@ -78,11 +78,13 @@ impl NodeOptions {
 }
 
 /// Sends a request that a healthy node responds to immediately.
-pub fn query<T: serde::de::DeserializeOwned>(node: &Node, path: &str) -> anyhow::Result<T> {
-    let response = node.send_with(&reqwest::Method::GET, path, |request| {
-        request.timeout(REPLY_TIMEOUT)
-    });
-    decode(&json_of(response.map_err(first_line)?)?)
+pub fn query<R: Request<Response: serde::de::DeserializeOwned>>(
+    node: &Node,
+    request: R,
+) -> anyhow::Result<R::Response> {
+    node.with_timeout(Some(REPLY_TIMEOUT))
+        .call(request)
+        .map_err(first_line)
 }
 
 /// Like [`Node::confirm_quorum`], with the timeout and the errors of [`query`].
@@ -276,7 +278,7 @@ impl LocalNode {
     /// Checks the machine and starts the node, unless it is running. Returns when it serves requests.
     pub fn start(&self) -> anyhow::Result<()> {
         // A running node that does not respond may be waiting for its address.
-        if !self.service.is_running() || query::<serde_json::Value>(&client()?, "/healthz").is_err() {
+        if !self.service.is_running() || query(&client()?, CheckAlive).is_err() {
             doctor::before_start(DEFAULT_FILE.as_ref())?;
         }
         self.service.start()?;
@@ -338,7 +340,7 @@ pub fn wait_until_ready(service: &Service) -> anyhow::Result<()> {
             "the node has stopped:\n{}",
             service.last_lines()
         );
-        let status = query::<StatusReport>(&node, "/status").ok();
+        let status = query(&node, GetStatus).ok();
         let now_applied = status.as_ref().and_then(|status| status.applied_index);
         if now_applied > applied {
             applied = now_applied;

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use quorumfs_api::endpoints::CheckAlive;
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api_client::{Identity, Node, has_error_code};
 use quorumfs_runtime::tls::unverified;
 
@@ -36,10 +38,10 @@ pub fn with_node<'a>(hosts: &[&'a str], grpc_port: u16, http_ports: [u16; 2]) ->
 /// Asks without TLS, which a node with TLS rejects with an error code of its own.
 fn serves_http(host: &str, port: u16) -> bool {
     Node::new(&[hosts::address(host, port)], &Identity::default(), true)
-        .and_then(|node| node.with_timeout(Some(TIMEOUT)).json("/healthz"))
+        .and_then(|node| node.with_timeout(Some(TIMEOUT)).reply(CheckAlive))
         .map_or_else(
-            |error| has_error_code(&error, "https_required"),
-            |response| response == serde_json::json!({"alive": true}),
+            |error| has_error_code(&error, ErrorCode::HttpsRequired),
+            |reply| reply.json == serde_json::json!({"alive": true}),
         )
 }
 

@@ -6,10 +6,12 @@
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
-use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
+use quorumfs_api::access::{Scope, TokenRequest, TokenView};
+use quorumfs_api::endpoints::{GetMembership, ListMachines, ListTokens, RevokeToken};
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::machines::{MachineView, users_of};
 use quorumfs_api::membership::MembershipView;
-use quorumfs_api_client::{Identity, Node, decode, has_error_code, tokens};
+use quorumfs_api_client::{Identity, Node, has_error_code, tokens};
 use quorumfs_client::enrollment::label_of;
 use quorumfs_local::invitation::WorkerString;
 use quorumfs_local::programs::mount_program;
@@ -35,7 +37,7 @@ const MARK: &str = "# Joined with the invitation ";
 
 /// Returns a long invitation, which is valid for a day.
 pub fn invite(node: &Node, name: &str) -> anyhow::Result<String> {
-    let MembershipView { members, .. } = node.get("/membership")?;
+    let MembershipView { members, .. } = node.call(GetMembership)?;
     let string = WorkerString {
         name: name.to_string(),
         certificates: node.ca_file.as_ref().map(system::read).transpose()?,
@@ -47,7 +49,7 @@ pub fn invite(node: &Node, name: &str) -> anyhow::Result<String> {
 
 /// Returns the unused long invitations of workers, each as its token and the worker's name.
 pub fn invitations(node: &Node) -> anyhow::Result<Vec<(TokenView, String)>> {
-    let mut tokens: Vec<TokenView> = node.get("/tokens")?;
+    let mut tokens = node.call(ListTokens)?;
     tokens.retain(|token| token.role.is_worker_invitation());
     Ok(tokens
         .into_iter()
@@ -65,7 +67,7 @@ fn create_token(node: &Node, role: TokenRole, days: Option<u32>) -> anyhow::Resu
         days,
         ..TokenRequest::in_role(role, Scope::Admin)
     };
-    Ok(decode::<NewToken>(&tokens::create(node, &request)?)?.token)
+    Ok(tokens::create(node, &request)?.decode()?.token)
 }
 
 /// Joins with a short invitation. Returns what the user must know.
@@ -85,7 +87,7 @@ pub fn join_long(invitation: &WorkerString) -> anyhow::Result<String> {
         let node = connect(addresses, &identity(invitation.token.clone()))?;
         let name = invitation.name.clone();
         match create_token(&node, TokenRole::Worker { name }, None) {
-            Err(error) if has_error_code(&error, "token_refused") => bail!(
+            Err(error) if has_error_code(&error, ErrorCode::TokenRefused) => bail!(
                 "the invitation was used, was revoked or has expired; get a new one with `quorumfs invite NAME --volumes`"
             ),
             token => Ok((addresses.clone(), identity(token?))),
@@ -110,7 +112,7 @@ fn id_of(token: &str) -> &str {
 
 fn revoke(node: &Node, token: &str) -> anyhow::Result<()> {
     let id = id_of(token);
-    node.delete_unless("no_such_token", &format!("/tokens/{id}"))
+    node.call_unless(ErrorCode::NoSuchToken, RevokeToken { id })
         .with_context(|| format!("cannot revoke the token {id}; run `quorumfs token revoke {id}` on a node"))
 }
 
@@ -120,8 +122,8 @@ fn rival(node: &Node, own: [&str; 2]) -> anyhow::Result<Option<TokenView>> {
     let Some(this) = this_machine::identify().map(|this| &this.machine) else {
         return Ok(None);
     };
-    let machines: Vec<MachineView> = node.get("/machines")?;
-    let tokens: Vec<TokenView> = node.get("/tokens")?;
+    let machines = node.call(ListMachines)?;
+    let tokens = node.call(ListTokens)?;
     let is_worker =
         |token: &&TokenView| token.role.is_worker() && !token.invited && !own.contains(&token.id.as_str());
     Ok(tokens

@@ -8,18 +8,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use backon::{BlockingRetryable as _, ExponentialBuilder};
-use quorumfs_api::access::{MountView, NewToken, Scope, TokenRequest, TokenView};
-use quorumfs_api::files::FileEntry;
+use quorumfs_api::access::{NewToken, Scope, TokenRequest, TokenView};
+use quorumfs_api::endpoints::{
+    GetAuthority, GetMembership, GetQuota, ListFiles, ListMounts, ListTokens, RevokeToken, SetQuota,
+};
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::files::{QuotaRequest, QuotaView};
-use quorumfs_api::identities::AuthorityView;
 use quorumfs_api::membership::MembershipView;
-use quorumfs_api_client::{Node, decode, encoded, files, tokens, unless};
+use quorumfs_api_client::{Node, files, tokens, unless};
 use quorumfs_local::output::say_aside;
 use quorumfs_proto::token_role::{TokenRole, VolumePurpose};
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::this_machine::host_name;
 use quorumfs_runtime::tls::certificates_in;
-use reqwest::Method;
 
 /// Time to wait for a quorum. It covers an election, and ends well before an engine gives up without showing
 /// the reason.
@@ -72,9 +73,9 @@ impl Cluster {
     }
 
     pub fn directions(&self) -> anyhow::Result<Directions> {
-        let MembershipView { members, .. } = self.node.get("/membership")?;
+        let MembershipView { members, .. } = self.node.call(GetMembership)?;
         // Nodes without TLS report no CA.
-        let authority = self.node.get::<AuthorityView>("/authority").ok();
+        let authority = self.node.call(GetAuthority).ok();
         Ok(Directions {
             addresses: members.into_iter().map(|member| member.grpc_address).collect(),
             authority: authority
@@ -85,13 +86,16 @@ impl Cluster {
 
     /// Whether `path` is a directory.
     pub fn exists(&self, path: &str) -> anyhow::Result<bool> {
-        let url = format!("/files?kind=all&limit=1&dir={}", encoded(path));
-        Ok(unless("not_found", self.node.send(&Method::GET, &url))?.is_some())
+        let request = ListFiles {
+            kind: Some("all"),
+            ..files::first_entry(path.as_bytes())
+        };
+        Ok(unless(ErrorCode::NotFound, self.node.send(request))?.is_some())
     }
 
     /// Creates a directory and its parents, which another machine may be doing too.
     pub fn make_directories(&self, path: &str) -> anyhow::Result<()> {
-        let make = || files::make_directory(&self.node, &encoded(path));
+        let make = || files::make_directory(&self.node, path.as_bytes());
         // Each lost race leaves one directory fewer to create.
         path.split('/').fold(make(), |made, _| made.or_else(|_| make()))
     }
@@ -99,66 +103,71 @@ impl Cluster {
     /// Closes a directory of volumes to other users, as the engines close theirs. It does so only once, so
     /// that an administrator can open it again. With `creates`, a missing directory is made.
     pub fn close(&self, path: &str, creates: bool) -> anyhow::Result<()> {
-        let path = encoded(path.trim_matches('/'));
+        let path = path.trim_matches('/').as_bytes();
         if creates {
-            files::make_directory_with(&self.node, &path, Some(files::CLOSED_MODE), None)?;
+            files::make_directory_with(&self.node, path, Some(files::CLOSED_MODE), None)?;
         }
-        let method = Method::from_bytes(b"PROPFIND")?;
-        let found = self.node.send_with(&method, &format!("/dav/{path}"), |request| {
-            request.header("depth", "0")
-        });
-        let Some(found) = unless("not_found", found)?.filter(|_| !path.is_empty()) else {
+
+        let found = self
+            .node
+            .webdav("PROPFIND", path, |request| request.header("depth", "0"));
+        let Some(found) = unless(ErrorCode::NotFound, found)?.filter(|_| !path.is_empty()) else {
             return Ok(());
         };
         if found.text()?.contains(CLOSED_PROPERTY) {
             return Ok(());
         }
-        let entries: Vec<FileEntry> = self
-            .node
-            .get(&format!("/files?recursive=false&limit=1&prefix={path}"))?;
+        let entries = self.node.call(ListFiles {
+            limit: Some(1),
+            ..files::names_with_prefix(path)
+        })?;
         let mode = u32::from_str_radix(
             &entries.first().context("the directory has been removed")?.mode,
             8,
         )?;
         let properties = format!("<Q:mode>{:o}</Q:mode><Q:{CLOSED_PROPERTY}/>", mode & 0o770);
-        files::set_properties(&self.node, &path, &properties)
+        files::set_properties(&self.node, path, &properties)
     }
 
     /// Renames a directory, unless `to` exists.
     pub fn rename(&self, from: &str, to: &str) -> anyhow::Result<()> {
-        let url = |path: &str| format!("/dav/{}/", encoded(path));
-        let moved = self
-            .node
-            .send_with(&Method::from_bytes(b"MOVE")?, &url(from), |request| {
-                request.header("destination", url(to)).header("overwrite", "F")
-            });
-        moved.map(drop)
+        files::rename_directory(&self.node, from.as_bytes(), to.as_bytes())
     }
 
     /// Deletes a directory with all that it contains, if it exists.
     pub fn remove_tree(&self, path: &str) -> anyhow::Result<()> {
-        unless("not_found", files::remove(&self.node, &[path.to_string()], true)).map(drop)
+        unless(
+            ErrorCode::NotFound,
+            files::remove(&self.node, &[path.to_string()], true),
+        )
+        .map(drop)
     }
 
     pub fn limits(&self, path: &str) -> anyhow::Result<Option<QuotaRequest>> {
-        let quota = unless("no_quota", self.node.get(&format!("/quota/{}", encoded(path))))?;
+        let quota = unless(
+            ErrorCode::NoQuota,
+            self.node.call(GetQuota {
+                path: path.as_bytes(),
+            }),
+        )?;
         Ok(quota.map(|QuotaView { bytes, inodes, .. }| QuotaRequest { bytes, inodes }))
     }
 
     pub fn set_limits(&self, path: &str, limits: QuotaRequest) -> anyhow::Result<()> {
-        self.node
-            .put(&format!("/quota/{}", encoded(path)), &limits)
-            .map(drop)
+        self.node.call(SetQuota {
+            path: path.as_bytes(),
+            body: &limits,
+        })
     }
 
     /// Returns all mount tokens, each with whether a mount is using it.
     pub fn tokens(&self) -> anyhow::Result<Vec<(TokenView, bool)>> {
         // Listing the mounts makes a lagging node catch up, so that it knows all tokens.
-        let sessions: Vec<MountView> = self.node.get("/mounts")?;
+        let sessions = self.node.call(ListMounts { all: None })?;
         let used = Vec::from_iter(sessions.into_iter().filter_map(|session| Some(session.token?.id)));
         let tokens: Vec<TokenView> = self
             .node
-            .get("/tokens")
+            .call(ListTokens)
             .context("cannot list the tokens as an administrator")?;
         let with_use = |token: TokenView| {
             let is_used = used.contains(&token.id);
@@ -172,7 +181,7 @@ impl Cluster {
     }
 
     pub fn create_token(&self, request: &TokenRequest) -> anyhow::Result<NewToken> {
-        decode(&tokens::create(&self.node, request)?)
+        tokens::create(&self.node, request)?.decode()
     }
 
     /// Passes the token that was just `created` to `store`, and revokes those that it replaces.
@@ -206,8 +215,8 @@ impl Cluster {
     }
 
     pub fn revoke(&self, token: &TokenView) -> anyhow::Result<()> {
-        let path = format!("/tokens/{}", token.id);
-        self.node.delete_unless("no_such_token", &path)
+        self.node
+            .call_unless(ErrorCode::NoSuchToken, RevokeToken { id: &token.id })
     }
 }
 

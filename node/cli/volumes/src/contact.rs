@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use itertools::Itertools as _;
 use parking_lot::Mutex;
+use quorumfs_api::endpoints::{GetAuthority, GetMembership, SetContactKey};
 use quorumfs_api::identities::{AuthorityView, ContactKeyRequest};
 use quorumfs_api::membership::MembershipView;
 use quorumfs_api_client::node_search::{first_ready, next_addresses, random_text};
@@ -81,11 +82,11 @@ impl Contact {
         if !self.is_remote() {
             return Ok(());
         }
-        let MembershipView { members, .. } = node.get("/membership")?;
+        let MembershipView { members, .. } = node.call(GetMembership)?;
         let addresses = next_addresses(node, members.into_iter().map(|member| member.http_address));
         self.save(&self.members_file(), &addresses.join("\n"));
         if let Some((configured, file)) = self.authority()? {
-            let AuthorityView { certificates, .. } = node.get("/authority")?;
+            let AuthorityView { certificates, .. } = node.call(GetAuthority)?;
             // A CA that the cluster does not know belongs to a reverse proxy.
             let is_configured = |one| certificates_in(&configured).contains(&one);
             if file.exists() || certificates_in(&certificates).into_iter().any(is_configured) {
@@ -111,7 +112,7 @@ impl Contact {
         };
         if self.save(file, &format!("{confirmed}\n{contact_secret}")) {
             let request = ContactKeyRequest { contact_secret };
-            node.put("/contact-key", &request)?;
+            node.call(SetContactKey { body: &request })?;
             // A key that an earlier attempt has sent may be on a stolen node, so another renewal follows.
             if self.save(file, &request.contact_secret) && next.is_empty() {
                 *renewed_for = certificates;

@@ -16,6 +16,7 @@ mod worker;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api_client::has_error_code;
 use quorumfs_csi::controller_server::ControllerServer;
 use quorumfs_csi::identity_server::IdentityServer;
@@ -131,7 +132,9 @@ async fn call<S: Send + Sync + 'static, Q: Send + 'static, T: Send + 'static>(
 fn status_of(error: &anyhow::Error) -> Status {
     let status = match error.downcast_ref::<Status>() {
         Some(status) => status.clone(),
-        None if has_error_code(error, "no_space") || has_error_code(error, "quota_exceeded") => {
+        None if has_error_code(error, ErrorCode::NoSpace)
+            || has_error_code(error, ErrorCode::QuotaExceeded) =>
+        {
             Status::resource_exhausted(format!("{error:#}"))
         }
         None if error.is::<std::io::Error>() || error.is::<nix::Error>() => {

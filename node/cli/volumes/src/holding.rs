@@ -9,6 +9,7 @@
 
 use anyhow::bail;
 use quorumfs_api::access::{NewToken, TokenRequest, TokenView};
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api_client::has_error_code;
 use quorumfs_proto::token_role::{Hold, TokenRole, VolumePurpose};
 
@@ -82,7 +83,7 @@ impl<'a> Holding<'a> {
                 return Ok(Answer::Held(Box::new(rival)));
             }
             match self.cluster.create_token(&request) {
-                Err(error) if has_error_code(&error, "hold_refused") => {}
+                Err(error) if has_error_code(&error, ErrorCode::HoldRefused) => {}
                 Err(error) if previous_release::lacks_holds(&error) => {
                     return previous_release::acquire(*self, worker, path);
                 }

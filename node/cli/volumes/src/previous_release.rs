@@ -14,8 +14,10 @@
 //! *before* it lists the tokens to revoke, so one of the two notices the other.
 
 use anyhow::{bail, ensure};
+use quorumfs_api::endpoints::DeleteFile;
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api_client::files::ATTACHMENTS;
-use quorumfs_api_client::{encoded, has_error_code, unless};
+use quorumfs_api_client::{has_error_code, unless};
 use tonic::Status;
 
 use crate::cluster::token_request;
@@ -30,7 +32,7 @@ const WORKER_BYTES_MAX: usize = 64;
 
 /// Whether a request with a hold has failed because this node, or another one, runs 0.6.0.
 pub fn lacks_holds(error: &anyhow::Error) -> bool {
-    has_error_code(error, "invalid_json") || has_error_code(error, "not_supported")
+    has_error_code(error, ErrorCode::InvalidJson) || has_error_code(error, ErrorCode::NotSupported)
 }
 
 /// Replaces [`Holding::acquire`] in such a cluster. Two workers that start together may both be refused.
@@ -152,12 +154,15 @@ impl<'a> Record<'a> {
             self.holding.revoke(Some(worker))?;
             self.remove_empty(&format!("{}/{LEAVING}{worker}", self.path()))?;
         }
-        unless("directory_not_empty", self.remove_empty(&self.path())).map(drop)
+        unless(ErrorCode::DirectoryNotEmpty, self.remove_empty(&self.path())).map(drop)
     }
 
     /// Only empty directories are removed, so a late repetition cannot remove the record of a successor.
     fn remove_empty(&self, path: &str) -> anyhow::Result<()> {
-        let url = format!("/upload/{}", encoded(path));
-        self.holding.cluster.node.delete_unless("not_found", &url)
+        let path = path.as_bytes();
+        self.holding
+            .cluster
+            .node
+            .call_unless(ErrorCode::NotFound, DeleteFile { path })
     }
 }

@@ -4,10 +4,11 @@
 use std::io;
 use std::sync::Arc;
 
-use axum::http::header::{ACCEPT, CONNECTION, CONTENT_TYPE, HOST};
+use axum::http::header::{ACCEPT, CONNECTION, HOST};
 use axum::http::uri::Authority;
-use axum::http::{Extensions, HeaderMap, HeaderValue, Method, StatusCode, Uri};
+use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Uri};
 use axum::response::{IntoResponse as _, Redirect, Response};
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_runtime::tls::{Certificates, Port};
 use rustls::server::Acceptor;
 use tokio_rustls::LazyConfigAcceptor;
@@ -18,9 +19,6 @@ use super::public_certificate::PublicCertificate;
 
 /// The first byte of a TLS connection: the type of a handshake record (RFC 8446, section 5.1).
 const HANDSHAKE: u8 = 22;
-
-const HTTPS_REQUIRED: &str =
-    r#"{"code":"https_required","message":"this port speaks HTTPS","hint":"begin with https://"}"#;
 
 /// Accepts TLS connections.
 #[derive(Clone)]
@@ -92,11 +90,9 @@ pub(super) async fn require_https(method: Method, uri: Uri, headers: HeaderMap) 
         (Some(Ok(host)), Some(path)) if method == Method::GET && is_navigation(&headers) => {
             Redirect::temporary(&format!("https://{host}{path}")).into_response()
         }
-        _ => (
-            StatusCode::BAD_REQUEST,
-            [(CONTENT_TYPE, "application/json")],
-            HTTPS_REQUIRED,
-        )
+        _ => ErrorCode::HttpsRequired
+            .because("this port speaks HTTPS")
+            .hint("begin with https://")
             .into_response(),
     };
     ([(CONNECTION, "close")], response).into_response()

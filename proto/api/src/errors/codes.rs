@@ -59,6 +59,7 @@ error_codes! {
     FileInUse "file_in_use" CONFLICT,
     HasTokens "has_tokens" CONFLICT,
     HoldRefused "hold_refused" CONFLICT,
+    HttpsRequired "https_required" BAD_REQUEST,
     IdInUse "id_in_use" CONFLICT,
     IdempotencyKey "idempotency_key" BAD_REQUEST,
     IdempotencyKeyReused "idempotency_key_reused" UNPROCESSABLE_ENTITY,

@@ -5,12 +5,12 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
-use quorumfs_api::backups::BackupContact;
-use quorumfs_api_client::{Connection, Identity, Node, decode, error_code, json_of, node_search};
+use quorumfs_api::backups::{BackupContact, BackupFinish};
+use quorumfs_api::endpoints::{FinishBackup, GetBackupJob, Request};
+use quorumfs_api::errors::ErrorCode;
+use quorumfs_api_client::{Connection, Identity, Node, has_any_error_code, node_search};
 use quorumfs_local::settings::Settings;
-use reqwest::Method;
-use serde::Serialize;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 
 use super::local::LocalJob;
 
@@ -40,32 +40,32 @@ pub fn connect(job: &mut LocalJob) -> anyhow::Result<(Node, BackupContact)> {
     Ok((node, found))
 }
 
-/// Sends a change of the job, and repeats it once on any node if it fails. Returns the body of the response,
-/// if any.
-pub fn change(job: &mut LocalJob, node: &Node, action: &str, body: &impl Serialize) -> anyhow::Result<Value> {
-    let url = format!("/backups/{}/{action}", job.access.name);
-    let send = |node: &Node| {
-        node.send_with(&Method::POST, &url, |request| {
-            request.json(body).timeout(CHANGE_TIMEOUT)
-        })
-    };
-    let response = send(node).or_else(|_| send(&connect(job)?.0))?;
-    if response.status() == reqwest::StatusCode::NO_CONTENT {
-        Ok(Value::Null)
-    } else {
-        json_of(response)
-    }
+/// Sends a change of the job, and repeats it once on any node if it fails.
+pub fn change<R>(job: &mut LocalJob, node: &Node, request: R) -> anyhow::Result<R::Response>
+where
+    R: Request<Response: DeserializeOwned> + Copy,
+{
+    let send = |node: &Node| node.with_timeout(Some(CHANGE_TIMEOUT)).reply(request);
+    send(node).or_else(|_| send(&connect(job)?.0))?.decode()
+}
+
+/// Reports the result of a run, or an error outside one.
+pub fn finish(job: &mut LocalJob, node: &Node, report: &BackupFinish) -> anyhow::Result<()> {
+    let name = &job.access.name.clone();
+    change(job, node, FinishBackup { name, body: report })
 }
 
 fn query(node: &Node, name: &str) -> anyhow::Result<BackupContact> {
-    let url = format!("/backups/{name}");
-    match node.send_with(&Method::GET, &url, |request| request.timeout(QUERY_TIMEOUT)) {
-        Err(error) if matches!(error_code(&error), Some("token_refused" | "no_such_backup_job")) => {
+    match node
+        .with_timeout(Some(QUERY_TIMEOUT))
+        .call(GetBackupJob { name, mount: None })
+    {
+        Err(error) if has_any_error_code(&error, &[ErrorCode::TokenRefused, ErrorCode::NoSuchBackupJob]) => {
             Err(anyhow!(
                 "{} does not know the job; if it was removed or the cluster is new, repeat `quorumfs backup add` and `init`",
                 node.addresses().concat()
             ))
         }
-        response => decode(&json_of(response?)?),
+        found => found,
     }
 }

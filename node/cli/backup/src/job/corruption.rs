@@ -82,6 +82,6 @@ impl Corruption {
             stored: false,
             error: Some(error),
         };
-        connection::change(job, &node, "finish", &report).map(drop)
+        connection::finish(job, &node, &report)
     }
 }

@@ -7,6 +7,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use anyhow::Context as _;
+use quorumfs_api::endpoints::{ListRestores, UpdateRestore};
 use quorumfs_api::restores::{OWED_MAX, RestoreAttempt, RestoreUpdate, UnfinishedRestore};
 use quorumfs_api_client::{Node, encoded};
 use quorumfs_local::output::say_aside;
@@ -18,11 +19,9 @@ use super::views::Saved as _;
 use crate::local::{child, shown};
 use crate::omissions::{decoded, overlaps, rest_of, without_slash};
 
-const ROUTE: &str = "/restores";
-
 /// Returns the cluster's unfinished restores.
 pub(super) fn unfinished_restores(node: &Node) -> anyhow::Result<Vec<UnfinishedRestore>> {
-    node.get(ROUTE)
+    node.call(ListRestores)
 }
 
 /// Ends the unfinished restores of the part `only` to the path `to`, where `None` matches any. Returns their
@@ -43,7 +42,9 @@ pub fn abandon_restores(node: &Node, only: Option<&Path>, to: Option<&Path>) -> 
 
 fn record(node: &Node, path: &[u8], attempt: Option<RestoreAttempt>) -> anyhow::Result<()> {
     let path = encoded(path);
-    node.put(ROUTE, &RestoreUpdate { path, attempt }).map(drop)
+    node.call(UpdateRestore {
+        body: &RestoreUpdate { path, attempt },
+    })
 }
 
 /// One run of a restore into a cluster.

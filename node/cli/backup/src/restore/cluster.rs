@@ -3,12 +3,13 @@
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
-use quorumfs_api::access::{NewToken, RESTORE_TOKEN_DAYS, Scope, TokenRequest};
-use quorumfs_api::snapshots::{CreatedSnapshot, NewSnapshot};
+use quorumfs_api::access::{RESTORE_TOKEN_DAYS, Scope, TokenRequest};
+use quorumfs_api::endpoints::{CreateSnapshot, GetPresentSettings, RevokeToken};
+use quorumfs_api::snapshots::NewSnapshot;
 use quorumfs_api::transfer::PresentSettings;
+use quorumfs_api_client::Node;
 use quorumfs_api_client::files::ATTACHMENTS;
 use quorumfs_api_client::node_search::random_text;
-use quorumfs_api_client::{Node, decode};
 use quorumfs_local::file_errors::{FileContext as _, if_exists};
 use quorumfs_local::output::say_aside;
 use quorumfs_local::temporary_mount::{TemporaryMount, Watchdog};
@@ -41,7 +42,7 @@ pub(super) struct MountToken<'a> {
 
 impl Drop for MountToken<'_> {
     fn drop(&mut self) {
-        if let Err(error) = self.node.delete(&format!("/tokens/{}", self.id)) {
+        if let Err(error) = self.node.call(RevokeToken { id: &self.id }) {
             say_aside!("cannot revoke the mount token {}: {error:#}", self.id);
         }
     }
@@ -56,12 +57,12 @@ impl<'a> Cluster<'a> {
             mount: true,
             ..TokenRequest::in_role(TokenRole::Restore, Scope::Write)
         };
-        let created: NewToken = decode(&quorumfs_api_client::tokens::send(node, &request)?)?;
+        let created = quorumfs_api_client::tokens::send(node, &request)?.decode()?;
         let token = MountToken {
             node,
             id: created.view.id,
         };
-        let present: PresentSettings = node.get("/restores/settings")?;
+        let present = node.call(GetPresentSettings)?;
         let exclusions = present.settings.exclusions.iter().map(|path| decoded(path));
         // An older backup has attachments, and a new cluster has not excluded them yet.
         let excluded = exclusions.chain([ATTACHMENTS.into()]).collect();
@@ -110,7 +111,7 @@ impl<'a> Cluster<'a> {
             name: None,
             before_restore: true,
         };
-        let created: CreatedSnapshot = decode(&self.node.post("/snapshots", &request)?)?;
+        let created = self.node.call(CreateSnapshot { body: &request })?;
         Ok(created.snapshot.name)
     }
 

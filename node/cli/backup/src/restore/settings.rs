@@ -9,11 +9,15 @@ use std::os::unix::fs::MetadataExt as _;
 
 use anyhow::anyhow;
 use quorumfs_api::access::TokenView;
+use quorumfs_api::endpoints::{
+    AddExclusion, ChangeSnapshotSettings, ListTokens, PublishBucket, RestorePeople, ReviveMountTokens,
+    SetQuota, SetSnapshotSchedule,
+};
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::restores::RestoredDirectory;
 use quorumfs_api::transfer::SavedSettings;
-use quorumfs_api_client::{Node, encoded, error_code};
+use quorumfs_api_client::{Node, decode, has_any_error_code};
 use quorumfs_local::output::{printable, say, say_aside};
-use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::attempt::Attempt;
@@ -215,9 +219,13 @@ impl<'a> Settings<'a> {
                 }
             }
             Err(error)
-                if matches!(
-                    error_code(&error),
-                    Some("public_access_blocked" | "name_in_use" | "id_in_use")
+                if has_any_error_code(
+                    &error,
+                    &[
+                        ErrorCode::PublicAccessBlocked,
+                        ErrorCode::NameInUse,
+                        ErrorCode::IdInUse,
+                    ],
                 ) =>
             {
                 self.keep(key, Some(value), None)
@@ -233,27 +241,32 @@ impl<'a> Settings<'a> {
     }
 
     fn send(&self, (kind, path): &Key, value: &Value, inode: u64) -> anyhow::Result<()> {
-        let url = |route: &str| format!("/{route}/{}", encoded(path));
-        let sent = match kind {
-            Kind::Quota => self.node.put(&url("quota"), value),
-            Kind::Exclusion => self.node.send(&Method::PUT, &url("snapshot-exclusions")),
-            Kind::Public => self.node.send(&Method::PUT, &url("public-buckets")),
-            Kind::Schedule => self.node.put("/snapshot-schedule", value),
-            Kind::Snapshots => self.node.put("/snapshot-settings", value),
-            Kind::People => self.node.put("/restores/people", value),
+        let node = self.node;
+        match kind {
+            Kind::Quota => node.call(SetQuota {
+                path,
+                body: &decode(value)?,
+            }),
+            Kind::Exclusion => node.call(AddExclusion { path }),
+            Kind::Public => node.call(PublishBucket { path }),
+            Kind::Schedule => node.call(SetSnapshotSchedule {
+                body: &decode(value)?,
+            }),
+            Kind::Snapshots => node.call(ChangeSnapshotSettings {
+                body: &decode(value)?,
+            }),
+            Kind::People => node.call(RestorePeople {
+                body: &decode(value)?,
+            }),
             Kind::MountTokens => {
                 let original = value.as_u64().unwrap_or_default();
-                let body = RestoredDirectory {
+                let body = &RestoredDirectory {
                     original,
                     copy: inode,
                 };
-                self.node
-                    .send_with(&Method::POST, "/restores/mount-tokens", |request| {
-                        request.json(&body)
-                    })
+                node.call(ReviveMountTokens { body })
             }
-        };
-        sent.map(drop)
+        }
     }
 
     /// Returns `restored` with the fates of the settings. Those that are still pending count as restored.
@@ -343,7 +356,7 @@ fn has_failure_below(plan: &Plan, top: &[u8]) -> bool {
 }
 
 fn tokens_without_directory(node: &Node) -> anyhow::Result<Vec<TokenView>> {
-    let mut tokens: Vec<TokenView> = node.get("/tokens")?;
+    let mut tokens = node.call(ListTokens)?;
     tokens.retain(|token| token.missing);
     Ok(tokens)
 }

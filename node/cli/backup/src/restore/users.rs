@@ -7,13 +7,14 @@ use std::os::unix::fs::MetadataExt as _;
 use anyhow::bail;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
+use quorumfs_api::endpoints::CheckReplacedFiles;
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::restores::{ReplacedFile, ReplacedFiles};
 use quorumfs_api_client::{encoded, has_error_code};
 use quorumfs_local::output::printable;
 use quorumfs_local::tree::Entry;
 use quorumfs_proto::query::FILES_ASKED_MAX;
 use quorumfs_runtime::processes;
-use reqwest::Method;
 
 use super::plan::Action::Replace;
 use super::plan::Plan;
@@ -33,7 +34,7 @@ struct InUse(String);
 
 /// Whether a restore, from a backup or a snapshot, has failed only because a file is in use.
 pub fn is_in_use(error: &anyhow::Error) -> bool {
-    error.is::<InUse>() || has_error_code(error, "file_in_use")
+    error.is::<InUse>() || has_error_code(error, ErrorCode::FileInUse)
 }
 
 pub(super) fn require_none(plan: &Plan) -> anyhow::Result<()> {
@@ -81,11 +82,7 @@ fn require_unused(target: &Target, files: &[Found]) -> anyhow::Result<()> {
             files: files.collect(),
         };
         let node = state.cluster.node;
-        return node
-            .send_with(&Method::POST, "/restores/replaced-files", |request| {
-                request.json(&body)
-            })
-            .map(drop);
+        return node.call(CheckReplacedFiles { body: &body });
     }
     let local = processes::all()?.find_map(|id| {
         let name = printable(&processes::name(id)?);

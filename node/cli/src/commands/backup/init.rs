@@ -11,9 +11,9 @@ use anyhow::{Context as _, ensure};
 use itertools::Itertools as _;
 use nix::unistd::{AccessFlags, access};
 use quorumfs_api::backups::BackupContact;
-use quorumfs_api::snapshots::SnapshotView;
+use quorumfs_api::endpoints::{GetBackupJob, GetSnapshot};
+use quorumfs_api_client::Node;
 use quorumfs_api_client::node_search::random_text;
-use quorumfs_api_client::{Node, encoded};
 use quorumfs_backup::job::invitation::JobInvitation;
 use quorumfs_backup::job::local::{LocalJob, Store};
 use quorumfs_backup::job::marker::{CONSENT, Marker};
@@ -66,7 +66,10 @@ pub fn run(store: &Store, wanted: &InitJobArgs, addresses: &[String], json: bool
     } else if let Some(program) = options.command.first() {
         mount_program()?;
         // This fails unless the job may mount.
-        node.json(&format!("/backups/{name}?mount=true"))?;
+        node.call(GetBackupJob {
+            name: &name,
+            mount: Some(true),
+        })?;
         job.command.clone_from(&options.command);
         job.command[0] = absolute_program(program)?;
     }
@@ -232,8 +235,10 @@ fn prepare(
         } else if let Ok(newest) = quorumfs_backup::newest(dir) {
             // An older version did not record the filesystem, but its script kept the last snapshot.
             let has_snapshot = || {
-                let found = node.get::<SnapshotView>(&format!("/snapshots/{}", encoded(&newest.snapshot)));
-                found.is_ok_and(|found| found.time == newest.time)
+                let found = node.call(GetSnapshot {
+                    name: &newest.snapshot,
+                });
+                found.is_ok_and(|found| found.snapshot.time == newest.time)
             };
             let is_same = newest
                 .filesystem

@@ -4,7 +4,9 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use bytesize::ByteSize;
+use quorumfs_api::backups::BackupFinish;
 use quorumfs_api::backups::BackupJobView;
+use quorumfs_api::endpoints::{ListBackupJobs, RecordBackupVerification};
 use quorumfs_api_client::{Connection, Node};
 use quorumfs_backup::job::connection::{self, knows_cluster};
 use quorumfs_backup::job::corruption::Corruption;
@@ -68,7 +70,7 @@ pub fn jobs(connection: &Connection, store: &Store, json: bool) -> anyhow::Resul
     let mut jobs = Vec::<BackupJobView>::new();
     let mut has_failed = false;
     if own.is_empty() || knows_cluster(connection) {
-        jobs = Node::of(connection)?.get("/backups")?;
+        jobs = Node::of(connection)?.call(ListBackupJobs)?;
     }
     for mut job in own {
         match connection::connect(&mut job) {
@@ -231,14 +233,20 @@ pub fn verify(
             0 => corruption.forget(std::slice::from_ref(&generation.name))?,
             _ => corruption.note(&found.corrupt_generations)?,
         }
-        let action = if found.corrupt == 0 {
-            "verification"
-        } else {
-            "finish"
-        };
+        let name = &job.access.name.clone();
         let told = connection::connect(&mut job)
-            .and_then(|(node, _)| connection::change(&mut job, &node, action, &json!({"error": summary})))
-            .and_then(|_| corruption.announce(&mut job));
+            .and_then(|(node, _)| {
+                if found.corrupt == 0 {
+                    return connection::change(&mut job, &node, RecordBackupVerification { name });
+                }
+                let report = BackupFinish {
+                    run: None,
+                    stored: false,
+                    error: Some(summary.clone()),
+                };
+                connection::finish(&mut job, &node, &report)
+            })
+            .and_then(|()| corruption.announce(&mut job));
         if let Err(error) = told {
             say_aside!("the cluster has not recorded this result: {error:#}");
         }

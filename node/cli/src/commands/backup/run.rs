@@ -14,10 +14,11 @@ use bytesize::ByteSize;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use percent_encoding::percent_decode_str;
-use quorumfs_api::backups::{BackupBegin, BackupContact, BackupFinish, BackupJobView};
+use quorumfs_api::backups::{BackupBegin, BackupContact, BackupFinish};
+use quorumfs_api::endpoints::BeginBackup;
+use quorumfs_api_client::Node;
 use quorumfs_api_client::files::ATTACHMENTS;
 use quorumfs_api_client::node_search::random_text;
-use quorumfs_api_client::{Node, decode};
 use quorumfs_backup::job::connection;
 use quorumfs_backup::job::corruption::Corruption;
 use quorumfs_backup::job::local::{LocalJob, Running, Store};
@@ -110,8 +111,8 @@ impl Run<'_> {
             contact_secret: self.job.next_contact_secret.clone(),
             mount: mounts,
         };
-        let begun: BackupJobView =
-            decode(&connection::change(&mut self.job, &self.node, "begin", &request)?)?;
+        let name = &self.job.access.name.clone();
+        let begun = connection::change(&mut self.job, &self.node, BeginBackup { name, body: &request })?;
         self.id = Some(request.run);
         self.job.contact_secret = request.contact_secret;
         self.job.next_contact_secret = random_text();
@@ -130,7 +131,7 @@ impl Run<'_> {
             stored,
             error,
         };
-        connection::change(&mut self.job, &self.node, "finish", &report)
+        connection::finish(&mut self.job, &self.node, &report)
             .context("the backup was made, but the cluster does not know that")?;
         self.id = None;
         self.job.schedule.stored_s = Some(self.began_s);
@@ -144,7 +145,7 @@ impl Run<'_> {
             stored: false,
             error: Some(format!("{error:#}")),
         };
-        let reported = connection::change(&mut self.job, &self.node, "finish", &report);
+        let reported = connection::finish(&mut self.job, &self.node, &report);
         if self.id.is_some() {
             self.job.schedule.failed_s = Some(Timestamp::now().as_second());
         }

@@ -9,11 +9,10 @@ use std::process::ExitCode;
 
 use anyhow::ensure;
 use quorumfs_api::files::{DirectoryUsage, UsageReport};
-use quorumfs_api_client::present;
 use quorumfs_local::exit_codes::ATTENTION;
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::joined_mounts::locate;
-use quorumfs_local::output::say_aside;
+use quorumfs_local::output::{say, say_aside};
 
 use super::print_usage;
 
@@ -47,11 +46,12 @@ pub fn show(path: &str, json: bool) -> anyhow::Result<ExitCode> {
         largest.push(usage);
     }
     largest.sort_by(|one, other| (Reverse(one.bytes), &one.name).cmp(&(Reverse(other.bytes), &other.name)));
-    present(
-        &serde_json::to_value(UsageReport { total, largest })?,
-        json,
-        print_usage,
-    )?;
+    let report = UsageReport { total, largest };
+    if json {
+        say!("{}", serde_json::to_value(report)?)
+    } else {
+        print_usage(report)
+    }
     if count.denied == 0 {
         return Ok(ExitCode::SUCCESS);
     }

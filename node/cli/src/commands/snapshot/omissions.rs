@@ -4,25 +4,51 @@ use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use quorumfs_api::endpoints::{AddExclusion, GetPurgeProgress, ListExclusions, PurgePath, RemoveExclusion};
 use quorumfs_api::snapshots::{ExclusionsView, PurgeProgress, PurgeRequest, Purged};
-use quorumfs_api_client::files::{EXCLUSIONS, exclusion_of};
-use quorumfs_api_client::{Node, decode, encoded, present};
+use quorumfs_api_client::files::exclusion_of;
+use quorumfs_api_client::{Node, present};
 use quorumfs_local::local_time;
 use quorumfs_local::output::Column::Left;
 use quorumfs_local::output::{confirm, print, printable, say, say_aside, table};
 use quorumfs_local::progress::poll;
-use reqwest::Method;
 
 use super::PurgeArgs;
 use crate::commands::status::Status;
 
-const PURGE: &str = "/snapshot-purge";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of polls after which the command explains why it waits.
 const SILENT_POLLS: u32 = 20;
 
+/// What the cluster does in the background after a change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Work {
+    Exclusion,
+
+    Purge,
+}
+
+impl Work {
+    fn description(self) -> &'static str {
+        match self {
+            Work::Exclusion => "applying the exclusion to existing files",
+            Work::Purge => "freeing the purged data",
+        }
+    }
+
+    fn progress(self, node: &Node) -> anyhow::Result<PurgeProgress> {
+        match self {
+            Work::Exclusion => Ok(PurgeProgress {
+                in_progress: node.call(ListExclusions)?.in_progress,
+                obstacle: None,
+            }),
+            Work::Purge => node.call(GetPurgeProgress),
+        }
+    }
+}
+
 pub fn list(node: &Node, json: bool) -> anyhow::Result<()> {
-    present(&node.json(EXCLUSIONS)?, json, |all: ExclusionsView| {
+    present(&node.reply(ListExclusions)?, json, |all: ExclusionsView| {
         let rows = all.exclusions.iter().map(|exclusion| {
             [
                 local_time::shown(&exclusion.since),
@@ -34,8 +60,10 @@ pub fn list(node: &Node, json: bool) -> anyhow::Result<()> {
 }
 
 pub fn exclude(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
-    node.send(&Method::PUT, &format!("{EXCLUSIONS}/{}", encoded(path)))?;
-    wait(node, EXCLUSIONS, "applying the exclusion to existing files")?;
+    node.call(AddExclusion {
+        path: path.as_bytes(),
+    })?;
+    wait(node, Work::Exclusion)?;
     if json {
         return list(node, json);
     }
@@ -48,7 +76,9 @@ pub fn exclude(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
 }
 
 pub fn include(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
-    node.delete(&format!("{EXCLUSIONS}/{}", encoded(path)))?;
+    node.call(RemoveExclusion {
+        path: path.as_bytes(),
+    })?;
     if json {
         return list(node, json);
     }
@@ -70,11 +100,14 @@ pub fn purge(node: &Node, options: &PurgeArgs, json: bool) -> anyhow::Result<()>
             dry_run,
             skip_locked: options.skip_locked,
         };
-        node.post(&format!("{PURGE}/{}", encoded(&options.path)), &body)
+        node.reply(PurgePath {
+            path: options.path.as_bytes(),
+            body: &body,
+        })
     };
     let mut result = request(true)?;
     if !options.dry_run {
-        let preview: Purged = decode(&result)?;
+        let preview = result.decode()?;
         ensure!(
             preview.locked.is_empty() || options.skip_locked,
             "nothing was purged, because the path is locked in {}; wait until the locks end, or use --skip-locked",
@@ -94,7 +127,7 @@ pub fn purge(node: &Node, options: &PurgeArgs, json: bool) -> anyhow::Result<()>
     }
     present(&result, json, |purged| say!("{}", describe(&purged)))?;
     if !options.dry_run {
-        wait(node, PURGE, "freeing the purged data")?;
+        wait(node, Work::Purge)?;
     }
     Ok(())
 }
@@ -133,18 +166,18 @@ fn snapshots(names: &[String]) -> String {
     })
 }
 
-/// Waits until the background work that `url` reports is complete.
-fn wait(node: &Node, url: &str, work: &str) -> anyhow::Result<()> {
+/// Waits until `work` is complete.
+fn wait(node: &Node, work: Work) -> anyhow::Result<()> {
+    let doing = work.description();
     let mut polls = 0;
     poll(POLL_INTERVAL, || {
-        // The list of exclusions has the same field `in_progress`.
-        let state: PurgeProgress = node
-            .get(url)
-            .with_context(|| format!("the change was made, but the cluster may still be {work}"))?;
+        let state = work
+            .progress(node)
+            .with_context(|| format!("the change was made, but the cluster may still be {doing}"))?;
         if !state.in_progress {
             return Ok(Some(()));
         }
-        if url == PURGE
+        if work == Work::Purge
             && polls % SILENT_POLLS == SILENT_POLLS - 1
             && let Some(obstacle) = state.obstacle.or_else(|| obstacle_at_leader(node))
         {
@@ -153,7 +186,7 @@ fn wait(node: &Node, url: &str, work: &str) -> anyhow::Result<()> {
         // Cron and scripts take any text on standard error for a problem, and a purge can normally take this
         // long.
         if polls == SILENT_POLLS && io::stderr().is_terminal() {
-            say_aside!("the cluster is {work}; it continues if you interrupt this command");
+            say_aside!("the cluster is {doing}; it continues if you interrupt this command");
         }
         polls += 1;
         Ok(None)
@@ -163,5 +196,5 @@ fn wait(node: &Node, url: &str, work: &str) -> anyhow::Result<()> {
 /// Returns why purged data remains, or `None` if the leader is still working or cannot be reached.
 fn obstacle_at_leader(node: &Node) -> Option<String> {
     let leader = node.member(Status::fetch(node).ok()?.leader()?).ok()?;
-    leader.get::<PurgeProgress>(PURGE).ok()?.obstacle
+    leader.call(GetPurgeProgress).ok()?.obstacle
 }

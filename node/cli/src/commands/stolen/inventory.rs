@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 
 use quorumfs_api::access::{MountView, TokenView};
-use quorumfs_api::identities::{CertificateView, InvitationView, TheftsView};
+use quorumfs_api::endpoints::{
+    GetMembership, ListCertificates, ListInvitations, ListMachines, ListMounts, ListThefts, ListTokens,
+};
+use quorumfs_api::identities::{CertificateView, InvitationView};
 use quorumfs_api::machines::MachineView;
-use quorumfs_api::membership::{MemberView, MembershipView};
+use quorumfs_api::membership::MemberView;
 use quorumfs_api_client::Node;
 use quorumfs_runtime::this_machine;
 
@@ -30,17 +33,17 @@ pub struct Inventory {
 
 impl Inventory {
     pub fn read(node: &Node) -> anyhow::Result<Inventory> {
-        let thefts = node.get::<TheftsView>("/thefts")?;
+        let thefts = node.call(ListThefts)?;
         Ok(Inventory {
-            machines: node.get("/machines")?,
+            machines: node.call(ListMachines)?,
             own: this_machine::identify().map(|this| this.machine.id.to_string()),
             thefts: thefts.machines,
             is_exposed: thefts.exposed,
-            members: node.get::<MembershipView>("/membership")?.members,
-            certificates: optional_list(node, "/certificates")?,
-            tokens: node.get("/tokens")?,
-            invitations: optional_list(node, "/invitations")?,
-            mounts: node.get("/mounts?all=true")?,
+            members: node.call(GetMembership)?.members,
+            certificates: optional_list(node, ListCertificates)?,
+            tokens: node.call(ListTokens)?,
+            invitations: optional_list(node, ListInvitations)?,
+            mounts: node.call(ListMounts { all: Some(true) })?,
         })
     }
 }

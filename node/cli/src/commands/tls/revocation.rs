@@ -4,13 +4,13 @@ use std::path::Path;
 
 use anyhow::bail;
 use itertools::Itertools as _;
-use quorumfs_api::identities::{CertificateView, RevokeRequest};
-use quorumfs_api_client::Node;
+use quorumfs_api::endpoints::{ListCertificates, RevokeCertificate};
+use quorumfs_api::identities::{AuthorityView, CertificateView, RevokeRequest};
+use quorumfs_api_client::{Node, Reply};
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::{print, text_table};
 use quorumfs_proto::Sha256;
 use quorumfs_runtime::tls::issue::Subject;
-use serde_json::Value;
 
 use crate::credentials::{self, short_key};
 
@@ -40,34 +40,26 @@ pub fn list(certificates: Vec<CertificateView>) {
 }
 
 /// Revokes the certificate in `file`, or else the one with that name. Returns the state of the CA.
-pub fn revoke(node: &Node, file: &Path, undo: bool) -> anyhow::Result<Value> {
+pub fn revoke(node: &Node, file: &Path, undo: bool) -> anyhow::Result<Reply<AuthorityView>> {
     let text = file.to_string_lossy();
     let (certificate, key) = if file.is_file() || text.contains('/') || text.ends_with(".pem") {
         let certificate = std::fs::read_to_string(file).or_cannot("read", file)?;
         let subject = Subject::of(&certificate).or_cannot("use", file)?;
         (Some(certificate), Sha256::of(&subject.public_key).to_string())
     } else {
-        (
-            None,
-            key_named(&node.get::<Vec<_>>("/certificates")?, &text, undo)?,
-        )
+        (None, key_named(&node.call(ListCertificates)?, &text, undo)?)
     };
     let request = RevokeRequest {
         key: certificate.is_none().then(|| key.clone()),
         certificate,
         undo,
     };
-    let mut state = Value::Null;
-    let mut send = || {
-        node.post("/certificates/revoke", &request)
-            .map(|next| state = next)
-    };
+    let send = || node.reply(RevokeCertificate { body: &request });
     if undo {
-        send()?;
+        send()
     } else {
-        credentials::revoke_and_report(node, &[&key], send)?;
+        credentials::revoke_and_report(node, &[&key], send)
     }
-    Ok(state)
 }
 
 /// Finds a key by its beginning, its holder or its member. Of several with one name, only those count that

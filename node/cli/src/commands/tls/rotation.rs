@@ -10,11 +10,14 @@ use anyhow::{Context as _, bail, ensure};
 use itertools::Itertools as _;
 use jiff::ZonedDateTime;
 use quorumfs_api::access::{CredentialView, MountView, PASSWORD_SCOPE, TokenView};
+use quorumfs_api::endpoints::{
+    GetAuthority, ListCertificates, ListMachines, ListMounts, ListThefts, ListTokens, RotateAuthority,
+};
 use quorumfs_api::identities::{
-    AuthorityView, CertificateView, RotationAction, RotationRequest, RotationView, TheftsView,
+    AuthorityView, CertificateView, RotationAction, RotationRequest, RotationView,
 };
 use quorumfs_api::machines::{MachineView, users_of};
-use quorumfs_api_client::{Connection, Node, decode};
+use quorumfs_api_client::{Connection, Node};
 use quorumfs_local::local_time;
 use quorumfs_local::output::{confirm, print_json, printable, say, say_aside};
 use quorumfs_runtime::Retry;
@@ -35,10 +38,10 @@ const RESUME: &str = "repeat the command to continue";
 
 pub fn run(connection: &Connection, wanted: &RotateArgs, json: bool) -> anyhow::Result<()> {
     let node = Node::of(connection)?;
-    let before: AuthorityView = node.get("/authority")?;
+    let before = node.call(GetAuthority)?;
     if wanted.cancel {
         if let Some(rotation) = &before.rotation {
-            let mounts: Vec<MountView> = node.get("/mounts")?;
+            let mounts = node.call(ListMounts { all: None })?;
             let renewed = mounts
                 .iter()
                 .filter(|mount| mount.certificate_authority.as_ref() == Some(&rotation.fingerprint));
@@ -138,13 +141,12 @@ pub fn parse_theft(option: &str, text: &str) -> anyhow::Result<u32> {
 }
 
 fn step(node: &Node, action: RotationAction, stolen_unix_s: Option<u32>) -> anyhow::Result<AuthorityView> {
-    decode(&node.post(
-        "/authority/rotation",
-        &RotationRequest {
+    node.call(RotateAuthority {
+        body: &RotationRequest {
             action,
             stolen_unix_s,
         },
-    )?)
+    })
 }
 
 fn ask(wanted: &RotateArgs, warning: &str) -> anyhow::Result<()> {
@@ -168,7 +170,7 @@ fn wait(
     let mut has_explained = false;
     loop {
         // A new client rereads the TLS files, which change during the rotation.
-        let reason = match Node::of(connection).and_then(|node| node.get::<AuthorityView>("/authority")) {
+        let reason = match Node::of(connection).and_then(|node| node.call(GetAuthority)) {
             Ok(state) if is_done(&state.rotation) => return Ok(state),
             Ok(state) => state
                 .rotation
@@ -226,12 +228,12 @@ pub fn prepare(connection: &Connection, rotation: &RotationView) -> anyhow::Resu
     say_aside!("step 2 of 3: the connected mounts save the new CA");
     let next = &rotation.fingerprint;
     let retry = Retry::every(POLL_INTERVAL).within(MOUNTS_TIMEOUT);
-    let mut mounts: Vec<MountView> = node.get("/mounts")?;
+    let mut mounts = node.call(ListMounts { all: None })?;
     while mounts.iter().any(|mount| !mount.authorities.contains(next)) && retry.again_blocking() {
-        mounts = node.get("/mounts")?;
+        mounts = node.call(ListMounts { all: None })?;
     }
-    let tokens: Vec<TokenView> = node.get("/tokens")?;
-    let machines: Vec<MachineView> = node.get("/machines")?;
+    let tokens = node.call(ListTokens)?;
+    let machines = node.call(ListMachines)?;
     let unfollowed = mounts
         .iter()
         .filter(|mount| !is_followed(mount, &tokens, &machines));
@@ -300,7 +302,7 @@ fn is_connected(token: &TokenView, mounts: &[MountView], machines: &[MachineView
 
 /// Names the machines with credentials for programs that never learn of a CA by themselves.
 fn name_other_clients(node: &Node, tokens: &[TokenView], machines: &[MachineView]) -> anyhow::Result<()> {
-    let certificates: Vec<CertificateView> = credentials::optional_list(node, "/certificates")?;
+    let certificates = credentials::optional_list(node, ListCertificates)?;
     let named = machines.iter().filter(|machine| {
         machine
             .credentials
@@ -362,11 +364,11 @@ fn wait_for_plugins(tokens: &[TokenView], idle: &[&TokenView], machines: &[Machi
 
 /// Says what else the switch ends after a theft, unless `quorumfs stolen` has done that at the start.
 fn warn_of_theft(node: &Node) -> anyhow::Result<()> {
-    if node.get::<TheftsView>("/thefts")?.exposed {
+    if node.call(ListThefts)?.exposed {
         return Ok(());
     }
     say_aside!("after a theft, the certificates of clients can be renewed only after the switch");
-    let tokens: Vec<TokenView> = node.get("/tokens")?;
+    let tokens = node.call(ListTokens)?;
     let keys = Vec::from_iter(
         tokens
             .iter()

@@ -4,6 +4,7 @@
 //! Mounts describe themselves, so no text of theirs is printed with its control characters.
 
 use quorumfs_api::access::MountView;
+use quorumfs_api::endpoints::{GetMetrics, ListMounts};
 use quorumfs_api::load::MountRates;
 use quorumfs_api::metrics::{HttpClientRow, OperationRow};
 use quorumfs_api_client::{Node, decode};
@@ -27,9 +28,10 @@ pub fn sample(node: &Node) -> anyhow::Result<Sample> {
     for address in status.reachable() {
         match node
             .member(address)
-            .and_then(|member| member.json("/metrics?format=json"))
+            .and_then(|member| member.reply(GetMetrics { format: Some("json") }))
         {
-            Ok(mut metrics) => {
+            Ok(reply) => {
+                let mut metrics = reply.json;
                 // A node of the previous release reports none.
                 clients.extend(decode::<Vec<HttpClientRow>>(&metrics["http_clients"]).unwrap_or_default());
                 // The leader handles all changes, so it has their metrics.
@@ -41,7 +43,7 @@ pub fn sample(node: &Node) -> anyhow::Result<Sample> {
         }
     }
     if status.leader().is_some() {
-        match node.get::<Vec<MountView>>("/mounts") {
+        match node.call(ListMounts { all: None }) {
             Ok(listed) => mounts = Some(listed),
             Err(error) => problems.push(format!("cannot get the mounts: {error:#}")),
         }

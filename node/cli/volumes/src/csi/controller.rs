@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
 use jiff::Timestamp;
+use quorumfs_api::endpoints::ListMachines;
 use quorumfs_api::files::QuotaRequest;
 use quorumfs_api::machines::MachineView;
 use quorumfs_csi::content_source::Type as Source;
@@ -303,7 +304,7 @@ impl Controller {
 
 /// Fails with NOT_FOUND if no machine can have the host name `worker`.
 fn require_worker(cluster: &Cluster, worker: &str) -> anyhow::Result<()> {
-    let machines: Vec<MachineView> = cluster.node.get("/machines")?;
+    let machines = cluster.node.call(ListMachines)?;
     ensure!(
         worker == host_name()? || machines.iter().any(|machine| may_be(machine, worker)),
         Status::not_found(format!(

@@ -16,9 +16,10 @@ use anyhow::{Context as _, bail};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use quorumfs_api::access::TokenRequest;
-use quorumfs_api::snapshots::{NewSnapshot, RestoreRequest, Restored};
+use quorumfs_api::endpoints::{CreateSnapshot, DeleteSnapshot, RestorePath};
+use quorumfs_api::errors::ErrorCode;
+use quorumfs_api::snapshots::{NewSnapshot, RestoreRequest};
 use quorumfs_api_client::files::{VOLUME_DRAFTS as DRAFTS, exclusion_of};
-use quorumfs_api_client::{decode, encoded};
 use quorumfs_local::file_errors::FileContext as _;
 use quorumfs_local::output::say_aside;
 use quorumfs_local::temporary_mount::{self, TemporaryMount};
@@ -143,8 +144,10 @@ impl Drafts {
 }
 
 fn delete_snapshot(cluster: &Cluster, draft: &str) -> anyhow::Result<()> {
-    let path = format!("/snapshots/{SNAPSHOT_PREFIX}{draft}");
-    cluster.node.delete_unless("no_snapshot", &path)
+    let name = &format!("{SNAPSHOT_PREFIX}{draft}");
+    cluster
+        .node
+        .call_unless(ErrorCode::NoSnapshot, DeleteSnapshot { name })
 }
 
 impl Draft<'_> {
@@ -218,13 +221,12 @@ impl Draft<'_> {
             bail!(refuse(&excluded));
         }
         let name = Some(format!("{SNAPSHOT_PREFIX}{}", self.name));
-        node.post(
-            "/snapshots",
-            &NewSnapshot {
+        node.reply(CreateSnapshot {
+            body: &NewSnapshot {
                 name: name.clone(),
                 before_restore: false,
             },
-        )?;
+        })?;
         let request = RestoreRequest {
             snapshot: name,
             at: None,
@@ -232,10 +234,10 @@ impl Draft<'_> {
             depth: None,
             dry_run: false,
         };
-        let restored = node
-            .with_timeout(None)
-            .post(&format!("/restore/{}", encoded(source)), &request)?;
-        let restored: Restored = decode(&restored)?;
+        let restored = node.with_timeout(None).call(RestorePath {
+            path: source.as_bytes(),
+            body: &request,
+        })?;
         if let Some(excluded) = restored.excluded.first() {
             bail!(refuse(excluded));
         }

@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use parking_lot::Mutex;
+use quorumfs_api::endpoints::ListMachines;
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::machines::MachineView;
 use quorumfs_api_client::has_error_code;
 use quorumfs_csi::identity_client::IdentityClient;
@@ -60,7 +62,7 @@ impl Readiness {
 
     fn check(&self) -> anyhow::Result<()> {
         let cluster = self.contact.connect(Duration::ZERO)?;
-        let machines: Vec<MachineView> = cluster.node.with_timeout(Some(TIMEOUT)).get("/machines")?;
+        let machines: Vec<MachineView> = cluster.node.with_timeout(Some(TIMEOUT)).call(ListMachines)?;
         if let Some(id) = this_machine::identify().map(|this| this.machine.id.to_string()) {
             ensure!(
                 !machines
@@ -79,7 +81,7 @@ impl Readiness {
         if last.as_ref().is_none_or(|(time, _)| time.elapsed() > FRESH) {
             let problem = match self.check() {
                 Ok(()) => None,
-                Err(error) if has_error_code(&error, "token_refused") => {
+                Err(error) if has_error_code(&error, ErrorCode::TokenRefused) => {
                     Some("the cluster refuses its token; join again with a new invitation".into())
                 }
                 Err(error) => Some(format!("{error:#}")),

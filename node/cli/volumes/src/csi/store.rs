@@ -4,11 +4,12 @@
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
+use quorumfs_api::endpoints::{AddExclusion, Download, ListFiles, ListQuotas, Upload};
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::files::{DirectoryQuota, FileEntry};
-use quorumfs_api_client::files::{ATTACHMENTS, EXCLUSIONS, exclusion_of};
-use quorumfs_api_client::{encoded, files, unless};
+use quorumfs_api_client::files::{ATTACHMENTS, exclusion_of};
+use quorumfs_api_client::{files, unless};
 use quorumfs_local::output::say_aside;
-use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
@@ -36,36 +37,45 @@ pub struct Description {
 
 impl Description {
     pub fn read(cluster: &Cluster, directory: &str) -> anyhow::Result<Description> {
-        let response = cluster.node.send(
-            &Method::GET,
-            &format!("/download/{}/{DESCRIPTION}", encoded(directory)),
-        );
+        let path = format!("{directory}/{DESCRIPTION}");
+        let response = cluster.node.send(Download {
+            path: path.as_bytes(),
+        });
         let read = response.and_then(|response| Ok(response.json()?));
         read.with_context(|| format!("cannot read /{directory}/{DESCRIPTION}"))
     }
 
     pub fn write(&self, cluster: &Cluster, directory: &str) -> anyhow::Result<()> {
+        let path = format!("{directory}/{DESCRIPTION}");
         cluster
             .node
-            .put(&format!("/upload/{}/{DESCRIPTION}", encoded(directory)), self)
+            .send_with(
+                Upload {
+                    path: path.as_bytes(),
+                },
+                |request| request.json(self),
+            )
             .map(drop)
     }
 }
 
-fn entries(cluster: &Cluster, query: String) -> anyhow::Result<Option<Vec<FileEntry>>> {
-    unless("not_found", files::entries(&cluster.node, query).collect())
+fn entries(cluster: &Cluster, listing: ListFiles<'_>) -> anyhow::Result<Option<Vec<FileEntry>>> {
+    unless(
+        ErrorCode::NotFound,
+        files::entries(&cluster.node, listing).collect(),
+    )
 }
 
 /// Returns the names in `directory`, or `None` if it does not exist.
 pub fn names_in(cluster: &Cluster, directory: &str) -> anyhow::Result<Option<Vec<String>>> {
     let name = |entry: FileEntry| entry.path.rsplit('/').next().map(String::from);
-    let entries = entries(cluster, format!("dir={}", encoded(directory)))?;
+    let entries = entries(cluster, files::in_directory(directory.as_bytes()))?;
     Ok(entries.map(|entries| entries.into_iter().filter_map(name).collect()))
 }
 
 /// Returns the inode number of the directory `path`.
 pub fn inode_of(cluster: &Cluster, path: &str) -> anyhow::Result<Option<u64>> {
-    let entries = entries(cluster, format!("recursive=false&prefix={}", encoded(path)))?;
+    let entries = entries(cluster, files::names_with_prefix(path.as_bytes()))?;
     let found = entries
         .into_iter()
         .flatten()
@@ -89,9 +99,9 @@ pub fn exists(cluster: &Cluster, parent: &str, handle: &Handle) -> anyhow::Resul
 pub fn exclude_attachments(cluster: &Cluster) {
     let exclude = || {
         if cluster.exists(ATTACHMENTS)? && exclusion_of(&cluster.node, ATTACHMENTS)?.is_none() {
-            cluster
-                .node
-                .send(&Method::PUT, &format!("{EXCLUSIONS}/{ATTACHMENTS}"))?;
+            cluster.node.call(AddExclusion {
+                path: ATTACHMENTS.as_bytes(),
+            })?;
         }
         anyhow::Ok(())
     };
@@ -107,7 +117,7 @@ pub fn token_directory(cluster: &Cluster, id: &VolumeId) -> anyhow::Result<Strin
     let VolumeId::Static(path) = id else {
         return Ok(id.directory());
     };
-    let boundaries: Vec<DirectoryQuota> = cluster.node.get("/quotas/")?;
+    let boundaries = cluster.node.call(ListQuotas { path: b"" })?;
     let nearest = Path::new(path)
         .ancestors()
         .find(|above| is_boundary(above, &boundaries));
@@ -125,7 +135,7 @@ fn is_boundary(above: &Path, boundaries: &[DirectoryQuota]) -> bool {
 pub fn require(cluster: &Cluster, id: &VolumeId) -> anyhow::Result<()> {
     let exists = match id {
         VolumeId::Dynamic(handle) => exists(cluster, VOLUMES, handle)?,
-        VolumeId::Static(path) => unless("not_a_directory", cluster.exists(path))?.unwrap_or(false),
+        VolumeId::Static(path) => unless(ErrorCode::NotADirectory, cluster.exists(path))?.unwrap_or(false),
     };
     if !exists {
         bail!(Status::not_found(format!(

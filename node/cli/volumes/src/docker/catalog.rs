@@ -8,8 +8,9 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use quorumfs_api::access::TokenView;
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::files::FileEntry;
-use quorumfs_api_client::{encoded, files, unless};
+use quorumfs_api_client::{files, unless};
 use quorumfs_local::output::operands;
 use quorumfs_proto::token_role::VolumePurpose;
 use quorumfs_runtime::mount_string::MountString;
@@ -53,8 +54,8 @@ impl Catalog {
     }
 
     pub fn names(&self) -> anyhow::Result<Names> {
-        let entries = files::entries(&self.cluster.node, format!("dir={}", encoded(self.directory)));
-        let entries: Vec<FileEntry> = unless("not_found", entries.collect())?.unwrap_or_default();
+        let entries = files::entries(&self.cluster.node, files::in_directory(self.directory.as_bytes()));
+        let entries: Vec<FileEntry> = unless(ErrorCode::NotFound, entries.collect())?.unwrap_or_default();
         let directories = entries.iter().filter(|entry| entry.kind == "directory");
         let names = directories.filter_map(|entry| entry.path.rsplit('/').next());
         Ok(names
@@ -71,7 +72,7 @@ impl Catalog {
     }
 
     fn entry(&self, path: &str) -> anyhow::Result<FileEntry> {
-        let query = format!("recursive=false&prefix={}", encoded(path));
+        let query = files::names_with_prefix(path.as_bytes());
         let entry = files::entries(&self.cluster.node, query).next();
         entry.context("the volume has been removed")?
     }

@@ -5,6 +5,7 @@
 
 use anyhow::{Context as _, anyhow, ensure};
 use quorumfs_api::access::TokenView;
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api_client::unless;
 use quorumfs_local::output::option;
 use quorumfs_proto::token_role::{Hold, VolumePurpose};
@@ -24,7 +25,7 @@ use crate::request::Access;
 /// Begins the error of a start that the plugin must not repeat.
 pub const MOVED: &str = "only one worker may have this volume";
 /// The error code of full disks. They accept new tokens, but no directories.
-pub const NO_SPACE: &str = "no_space";
+pub const NO_SPACE: ErrorCode = ErrorCode::NoSpace;
 
 /// A directory as a volume of Docker and Podman.
 pub struct Volume<'a> {
