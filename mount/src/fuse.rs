@@ -84,8 +84,8 @@ use places::EntryLocation;
 
 use quorumfs_fs::interrupt::InterruptedBy;
 use quorumfs_fs::{
-    AccessTime, Cluster, DirectoryItem, MovedDirectories, NewFile, OpenFlags, Opened, Order, Reader, Safety,
-    Sought, Transfer, WritePosition, spawn_commit,
+    AccessTime, DirectoryItem, MovedDirectories, NewFile, OpenFlags, Opened, Order, Reader, Safety, Sought,
+    Transfer, WritePosition, spawn_commit,
 };
 use replies::{
     GENERATION, open_flags, reply_attr, reply_entries, reply_entry, reply_made, reply_names, reply_ok,
@@ -105,7 +105,7 @@ const COPY_BYTES_MAX: u64 = 1 << 30;
 /// The flag with which the kernel opens a program for execve(2).
 const FMODE_EXEC: i32 = 0x20;
 
-impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
+impl fuser::Filesystem for AdapterSlot {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
         self.capabilities = session::negotiate(config, self.access)?;
         Ok(())
@@ -1120,15 +1120,15 @@ impl<C: Cluster> fuser::Filesystem for AdapterSlot<C> {
     }
 }
 
-impl<C: Cluster> FuseAdapter<C> {
+impl FuseAdapter {
     /// Returns the next entries of an open directory.
     fn list(
         &self,
-        fs: Arc<quorumfs_fs::Filesystem<C>>,
+        fs: Arc<quorumfs_fs::Filesystem>,
         handle: FileHandle,
         offset: u64,
         detail: EntryDetail,
-    ) -> impl Future<Output = Result<Vec<DirectoryItem>, FsError>> + use<C> {
+    ) -> impl Future<Output = Result<Vec<DirectoryItem>, FsError>> + use<> {
         let admission = self.view.root.admission_of(handle.0);
         let offsets = Arc::clone(&self.small_offsets);
         async move {

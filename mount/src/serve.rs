@@ -31,7 +31,7 @@ use crate::daemon::Readiness;
 use crate::guard::Guard;
 use crate::mountpoint::{MountPoint, Mounted, Unmounting, Urgency};
 use crate::options::MountRequest;
-use quorumfs_fs::{Cluster, Filesystem, Safety, spawn_commit};
+use quorumfs_fs::{Filesystem, Safety, spawn_commit};
 
 /// Maximum time that a stopping mount keeps serving. This leaves time to flush before a service manager kills
 /// it after 90 s.
@@ -100,7 +100,11 @@ pub fn serve(
             // The cluster would forget a closed session, which the next mount must resume.
             tracing::warn!("the next mount of this directory commits the saved changes");
         } else {
-            service.filesystem.cluster().close_before_exit(&is_stopping).await;
+            service
+                .filesystem
+                .cluster()
+                .close_before_exit(is_stopping.clone())
+                .await;
         }
         let directory = mount_point.path().display();
         if service.failure.is_none() {
@@ -168,8 +172,8 @@ fn stop_requests(is_stopping: &CancellationToken) -> anyhow::Result<mpsc::Receiv
 }
 
 /// A mount that is being served.
-struct Service<C: Cluster> {
-    filesystem: Arc<Filesystem<C>>,
+struct Service {
+    filesystem: Arc<Filesystem>,
     mounted: Mounted,
     /// Resolves when the kernel has released the mount.
     ended: oneshot::Receiver<io::Result<()>>,
@@ -179,7 +183,7 @@ struct Service<C: Cluster> {
     failure: Option<io::Error>,
 }
 
-impl<C: Cluster> Service<C> {
+impl Service {
     /// Serves until the mount is unmounted or a `stop` request arrives. After such a request, the mount's
     /// users have `stop_timeout` to finish.
     async fn run(&mut self, stop: &mut mpsc::Receiver<()>, stop_timeout: Duration) -> Result<(), FsError> {

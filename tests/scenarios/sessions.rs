@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::call::{ClientRequest, ClientResponse, Refusal};
 use quorumfs_proto::command::NewKind;
 use quorumfs_proto::{codec, level};

@@ -18,7 +18,6 @@ use quorumfs_proto::{ChunkBody, ChunkId, NewChunk, SessionId, Sha256};
 use quorumfs_wire as wire;
 
 use crate::balance::Balance;
-use crate::interface::FreshContent;
 
 /// The chunks of one session.
 #[derive(Debug)]
@@ -178,6 +177,13 @@ impl FreshChunk {
         }
     }
 
+    /// Creates a chunk for a [`crate::Cluster`] that assigns ids itself and has no low-water mark.
+    pub fn with_id(id: ChunkId, payload: Bytes) -> FreshChunk {
+        let chunks = SessionChunks::new(id.session);
+        chunks.state.lock().next = id.counter;
+        FreshChunk::new(&chunks, payload, None, None)
+    }
+
     /// Returns the id of the chunk.
     pub fn id(&self) -> ChunkId {
         self.fresh.id
@@ -191,6 +197,17 @@ impl FreshChunk {
     /// Returns the SHA-256 of the data.
     pub fn sha256(&self) -> Sha256 {
         *self.fresh.sha256.get_or_init(|| Sha256::of(self.payload()))
+    }
+
+    /// Returns the reference to use in a command after [`crate::Cluster::put_chunk`] has returned.
+    pub fn stored(&self) -> NewChunk {
+        self.named(ChunkBody::Stored)
+    }
+
+    /// Returns the chunk in inline form, which needs no put. An inline chunk has at most
+    /// [`quorumfs_proto::limits::INLINE_BYTES_MAX`] bytes.
+    pub fn inline(&self) -> NewChunk {
+        self.named(ChunkBody::Inline(self.payload().clone()))
     }
 
     pub(crate) fn downgrade(&self) -> WeakChunk {
@@ -259,23 +276,6 @@ impl FreshChunk {
             report: Some(wire::RelayReport { length, holders }),
             ..self.request()
         }
-    }
-}
-
-impl FreshContent for FreshChunk {
-    fn id(&self) -> ChunkId {
-        self.fresh.id
-    }
-
-    /// Returns the reference to use in a command after [`crate::Cluster::put_chunk`] has returned.
-    fn stored(&self) -> NewChunk {
-        self.named(ChunkBody::Stored)
-    }
-
-    /// Returns the chunk in inline form, which needs no put. An inline chunk has at most
-    /// [`quorumfs_proto::limits::INLINE_BYTES_MAX`] bytes.
-    fn inline(&self) -> NewChunk {
-        self.named(ChunkBody::Inline(self.payload().clone()))
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quorumfs_flow::Activity;
 use quorumfs_proto::chunk::FilePlace;
@@ -94,6 +95,7 @@ impl Client {
     ///
     /// # Errors
     /// A [`ConnectError`].
+    #[quorumfs_macros::compiled_once]
     pub async fn connect(options: ClientOptions) -> Result<Client, ConnectError> {
         if options.addresses.is_empty() {
             return Err(ConnectError::NoAddress);
@@ -223,16 +225,6 @@ impl Client {
             .map(|address| address.to_string())
     }
 
-    /// Returns the record of when the puts of this client last made progress.
-    pub fn put_progress(&self) -> &Activity {
-        &self.inner.cluster.put_progress
-    }
-
-    /// Returns the record of when bytes of this client's reads last arrived.
-    pub fn read_progress(&self) -> &Activity {
-        &self.inner.cluster.read_progress
-    }
-
     /// Sets the source of this client's statistics, which are sent with every keep-alive for the metrics of
     /// the cluster. It must not block. Only the first call has an effect.
     pub fn set_statistics_source(&self, source: impl Fn() -> ClientStatistics + Send + Sync + 'static) {
@@ -248,6 +240,7 @@ impl Client {
 
     /// Ends the session of a process that is known to have ended, so that what the session held is released
     /// immediately.
+    #[quorumfs_macros::compiled_once]
     pub async fn end_predecessor(&self, (session, secret): (SessionId, SessionSecret)) {
         let call = ClientRequest::CloseSessionWithKey { session, secret };
         match self.inner.mutator.calls.execute(&call).await {
@@ -267,10 +260,11 @@ impl Client {
     ///
     /// # Errors
     /// As [`Operation::Resume`], or any error of a mutation.
+    #[quorumfs_macros::compiled_once]
     pub async fn resume(&self, sessions: Vec<Predecessor>) -> Result<(), FsError> {
         let mutator = &self.inner.mutator;
         mutator.sessions.set_unresumed(sessions.clone());
-        match crate::Cluster::mutate(self, Command::single(Operation::Resume(sessions)), &[]).await {
+        match crate::ClusterExt::mutate(self, Command::single(Operation::Resume(sessions)), &[]).await {
             // Until its last node is upgraded, a cluster cannot tell whether a copy has gone on.
             Ok(_) | Err(FsError::NotSupported | FsError::InvalidArgument) => {
                 mutator.sessions.set_unresumed(Vec::new());
@@ -285,6 +279,7 @@ impl Client {
     ///
     /// # Errors
     /// [`FsError::Io`] if the cluster no longer knows.
+    #[quorumfs_macros::compiled_once]
     pub async fn outcome_of(
         &self,
         request: RequestId,
@@ -295,12 +290,13 @@ impl Client {
 
     /// Ends the session, so that what it held is released immediately. Pending and later calls fail with
     /// [`FsError::Io`].
+    #[quorumfs_macros::compiled_once]
     pub async fn close(&self) {
-        self.close_before_exit(&CancellationToken::new()).await;
+        self.end_session(CancellationToken::new()).await;
     }
 
     /// Like [`Client::close`], but gives up shortly after `must_exit` is cancelled.
-    pub async fn close_before_exit(&self, must_exit: &CancellationToken) {
+    async fn end_session(&self, must_exit: CancellationToken) {
         let session = self.session();
         self.inner.mutator.sessions.begin_close();
         // The leader does not wait for the leases of a closed session, so stop using them first.
@@ -367,11 +363,7 @@ impl Client {
     }
 }
 
-/// The futures are boxed. Each is several kilobytes in size, and would otherwise be copied for every kernel
-/// request, even for a cache hit.
 impl crate::interface::Cluster for Client {
-    type Chunk = FreshChunk;
-
     /// Applies `command` once, however often it is sent. `stored` are the chunks that it references as
     /// already stored; they are put again if a new leader requests them. Waits for a lane, and for a leader.
     ///
@@ -386,53 +378,55 @@ impl crate::interface::Cluster for Client {
     ///   what the session decided, and what it did not decide is sent again under the next session.)
     /// - [`FsError::ChunkDead`]: nothing was changed, because the chunks belong to an earlier session; create
     ///   them again.
-    async fn mutate_covered(
-        &self,
+    fn mutate_covered<'a>(
+        &'a self,
         command: Command,
-        stored: &[FreshChunk],
-    ) -> Covered<Result<Outcome, FsError>> {
-        self.count_request(|requests| &mut requests.commands);
-        let decided = Box::pin(
-            self.bounded_by_silence(&self.inner.cluster.space_progress, async {
+        stored: &'a [FreshChunk],
+    ) -> BoxFuture<'a, Covered<Result<Outcome, FsError>>> {
+        Box::pin(async move {
+            self.count_request(|requests| &mut requests.commands);
+            let decided = self.bounded_by_silence(&self.inner.cluster.space_progress, async {
                 let decided = self.inner.mutator.mutate(command, stored).await;
                 Ok(decided.map(|outcome| outcome.map_err(|error| self.explain(error))))
-            }),
-        );
-        covered(decided.await)
+            });
+            covered(decided.await)
+        })
     }
 
     /// Reads metadata that includes every change acknowledged before (P5).
     ///
     /// # Errors
     /// The error returned by the cluster; [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
-    async fn query_covered(&self, query: Query) -> Covered<Result<Reply, FsError>> {
-        match query {
-            Query::Prefetch(_) => self.count_request(|requests| &mut requests.prefetches),
-            _ => self.count_request(|requests| &mut requests.queries),
-        }
-        let answered = Box::pin(self.bounded_by_silence(&self.inner.no_progress, async {
-            let _permit = match has_reserve() {
-                true => None,
-                false => Some(self.inner.queries.acquire().await.expect("never closed")),
-            };
-            let call = codec::encode(&ClientRequest::Query(query));
-            let decision = self
-                .inner
-                .mutator
-                .calls
-                .execute_leased(call)
-                .await
-                .ok_or(FsError::Io)?;
-            Ok(decision.reply.map(|reply| match reply {
-                ClientResponse::Reply(answer) => answer,
-                ClientResponse::Refused(Refusal::Invalid { reason }) => Err(invalid_call(&reason)),
-                reply => {
-                    tracing::error!(reply = describe_reply(&reply), "unexpected reply to a query");
-                    Err(FsError::Io)
-                }
-            }))
-        }));
-        covered(answered.await)
+    fn query_covered(&self, query: Query) -> BoxFuture<'_, Covered<Result<Reply, FsError>>> {
+        Box::pin(async move {
+            match query {
+                Query::Prefetch(_) => self.count_request(|requests| &mut requests.prefetches),
+                _ => self.count_request(|requests| &mut requests.queries),
+            }
+            let answered = self.bounded_by_silence(&self.inner.no_progress, async {
+                let _permit = match has_reserve() {
+                    true => None,
+                    false => Some(self.inner.queries.acquire().await.expect("never closed")),
+                };
+                let call = codec::encode(&ClientRequest::Query(query));
+                let decision = self
+                    .inner
+                    .mutator
+                    .calls
+                    .execute_leased(call)
+                    .await
+                    .ok_or(FsError::Io)?;
+                Ok(decision.reply.map(|reply| match reply {
+                    ClientResponse::Reply(answer) => answer,
+                    ClientResponse::Refused(Refusal::Invalid { reason }) => Err(invalid_call(&reason)),
+                    reply => {
+                        tracing::error!(reply = describe_reply(&reply), "unexpected reply to a query");
+                        Err(FsError::Io)
+                    }
+                }))
+            });
+            covered(answered.await)
+        })
     }
 
     /// Assigns a chunk id to `payload`, of 1 to [`quorumfs_proto::limits::CHUNK_BYTES_MAX`] bytes. Its
@@ -454,25 +448,27 @@ impl crate::interface::Cluster for Client {
     /// # Errors
     /// [`FsError::NoSpace`] if they have no space and can free none, [`FsError::ChunkDead`] if the session of
     /// the chunk has ended, [`FsError::TimedOut`], or [`FsError::Io`] if the client is closed.
-    async fn put_chunk(&self, chunk: &FreshChunk) -> Result<(), FsError> {
-        let sessions = &self.inner.mutator.sessions;
-        let epoch = sessions.current();
-        if chunk.id().session != epoch.session {
-            return Err(FsError::ChunkDead);
-        }
-        if self.scope().is_some_and(|scope| scope.is_read_only) {
-            return Err(FsError::ReadOnly);
-        }
-        Box::pin(self.bounded_by_silence(self.put_progress(), async {
-            let put = self.inner.mutator.chunk_writer.put(chunk).await;
-            if put == Err(FsError::ChunkDead) {
-                // The caller creates the chunk again, which helps only under the next session.
-                sessions.mark_lost(&epoch, "the cluster no longer accepts its chunks");
-                sessions.wait_until_open().await;
+    fn put_chunk<'a>(&'a self, chunk: &'a FreshChunk) -> BoxFuture<'a, Result<(), FsError>> {
+        Box::pin(async move {
+            let sessions = &self.inner.mutator.sessions;
+            let epoch = sessions.current();
+            if chunk.id().session != epoch.session {
+                return Err(FsError::ChunkDead);
             }
-            put
-        }))
-        .await
+            if self.scope().is_some_and(|scope| scope.is_read_only) {
+                return Err(FsError::ReadOnly);
+            }
+            self.bounded_by_silence(&self.inner.cluster.put_progress, async {
+                let put = self.inner.mutator.chunk_writer.put(chunk).await;
+                if put == Err(FsError::ChunkDead) {
+                    // The caller creates the chunk again, which helps only under the next session.
+                    sessions.mark_lost(&epoch, "the cluster no longer accepts its chunks");
+                    sessions.wait_until_open().await;
+                }
+                put
+            })
+            .await
+        })
     }
 
     fn space_progress(&self) -> Activity {
@@ -500,7 +496,11 @@ impl crate::interface::Cluster for Client {
     }
 
     fn put_progress(&self) -> Activity {
-        Client::put_progress(self).clone()
+        self.inner.cluster.put_progress.clone()
+    }
+
+    fn read_progress(&self) -> Activity {
+        self.inner.cluster.read_progress.clone()
     }
 
     /// Returns `length` bytes of a chunk at `offset`, verified.
@@ -509,23 +509,28 @@ impl crate::interface::Cluster for Client {
     /// [`FsError::Stale`] if the nodes do not have the chunk (any more): look up the extents again.
     /// [`FsError::Io`] if all replicas are corrupt. [`FsError::InvalidArgument`] if the range is out of
     /// bounds. [`FsError::TimedOut`].
-    async fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
-        self.count_request(|requests| &mut requests.reads);
-        Box::pin(self.bounded_by_silence(
-            self.read_progress(),
-            self.inner.chunk_reader.get(ChunkPart {
-                chunk: id,
-                offset,
-                length,
-            }),
-        ))
-        .await
+    fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> BoxFuture<'_, Result<Bytes, FsError>> {
+        Box::pin(async move {
+            self.count_request(|requests| &mut requests.reads);
+            self.bounded_by_silence(
+                &self.inner.cluster.read_progress,
+                self.inner.chunk_reader.get(ChunkPart {
+                    chunk: id,
+                    offset,
+                    length,
+                }),
+            )
+            .await
+        })
     }
 
-    async fn get_parts(&self, parts: &[ChunkPart]) -> Result<Vec<Bytes>, FsError> {
-        self.count_request(|requests| &mut requests.reads);
-        let reading = self.inner.chunk_reader.get_parts(parts);
-        Box::pin(self.bounded_by_silence(self.read_progress(), reading)).await
+    fn get_parts<'a>(&'a self, parts: &'a [ChunkPart]) -> BoxFuture<'a, Result<Vec<Bytes>, FsError>> {
+        Box::pin(async move {
+            self.count_request(|requests| &mut requests.reads);
+            let reading = self.inner.chunk_reader.get_parts(parts);
+            self.bounded_by_silence(&self.inner.cluster.read_progress, reading)
+                .await
+        })
     }
 
     fn scope(&self) -> Option<Scope> {
@@ -607,6 +612,10 @@ impl crate::interface::Cluster for Client {
     /// must not block. Without a handler, unlinked inodes are released when the session ends.
     fn set_unlinked_handler(&self, handler: UnlinkedHandler) {
         self.inner.keep_alive.set_unlinked_handler(handler);
+    }
+
+    fn close_before_exit(&self, must_exit: CancellationToken) -> BoxFuture<'_, ()> {
+        Box::pin(self.end_session(must_exit))
     }
 }
 

@@ -34,6 +34,7 @@ pub fn label_of(invitation: &Invitation) -> String {
 
 /// Binds `invitation` to `key`, and returns the credentials. The caller must have saved the key's secret
 /// durably, because after an interruption no other key works.
+#[quorumfs_macros::compiled_once]
 pub async fn redeem(invitation: &Invitation, key: Key) -> anyhow::Result<RedeemReply> {
     quorumfs_runtime::this_machine::identify();
     let retry = Retry::every(ROUND_PAUSE).within(PATIENCE);

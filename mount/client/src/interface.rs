@@ -1,6 +1,7 @@
 //! The operations of a cluster that the filesystem uses, as a trait, so that the filesystem can be tested
 //! with an in-memory cluster. [`crate::Client`] implements it for a real cluster.
 
+use std::any::Any;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -15,9 +16,12 @@ use quorumfs_proto::lock::Lock;
 use quorumfs_proto::query::{Reply, TakeReply, TypedQuery};
 use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{
-    Attributes, ChunkId, Command, FsError, InodeNumber, NewChunk, Outcome, Query, RequestId, SessionId,
-    SessionSecret, Timestamp,
+    Attributes, ChunkId, Command, FsError, InodeNumber, Outcome, Query, RequestId, SessionId, SessionSecret,
+    Timestamp,
 };
+use tokio_util::sync::CancellationToken;
+
+use crate::chunk::FreshChunk;
 
 /// A range of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -169,69 +173,31 @@ impl<T> Covered<T> {
     }
 }
 
-/// Data that no file references yet. While a value exists, the cluster does not delete its chunk.
-pub trait FreshContent: Clone + Send + Sync + 'static {
-    /// Returns the id of the chunk.
-    fn id(&self) -> ChunkId;
-    /// Returns the reference to use in a command after the chunk was put.
-    fn stored(&self) -> NewChunk;
-    /// Returns the chunk in inline form, which needs no put.
-    fn inline(&self) -> NewChunk;
-}
-
 /// A cluster as used through one session.
-pub trait Cluster: Send + Sync + 'static {
-    /// Data that no file references yet.
-    type Chunk: FreshContent;
-
-    /// Applies `command` once and returns its outcome; waits while no leader can decide. `stored` are the
-    /// chunks that it references as already stored.
-    ///
-    /// # Errors
-    /// The error returned by the cluster; [`FsError::ChunkDead`] if the chunks belong to an earlier session:
-    /// create them again.
-    fn mutate(
-        &self,
+///
+/// The filesystem holds a `dyn Cluster`, so that it is compiled once and not in each crate that uses it. The
+/// futures would be boxed anyway: each is several kilobytes in size, and would otherwise be copied for every
+/// kernel request, even for a cache hit.
+pub trait Cluster: Any + Send + Sync {
+    /// Like [`ClusterExt::mutate`], and also returns the lease that covers the outcome.
+    fn mutate_covered<'a>(
+        &'a self,
         command: Command,
-        stored: &[Self::Chunk],
-    ) -> impl Future<Output = Result<Outcome, FsError>> + Send {
-        async move { self.mutate_covered(command, stored).await.value }
-    }
+        stored: &'a [FreshChunk],
+    ) -> BoxFuture<'a, Covered<Result<Outcome, FsError>>>;
 
-    /// Reads metadata.
-    ///
-    /// # Errors
-    /// The error returned by the cluster.
-    fn query(&self, query: Query) -> impl Future<Output = Result<Reply, FsError>> + Send {
-        async move { self.query_covered(query).await.value }
-    }
-
-    /// Like [`Cluster::mutate`], and also returns the lease that covers the outcome.
-    fn mutate_covered(
-        &self,
-        command: Command,
-        stored: &[Self::Chunk],
-    ) -> impl Future<Output = Covered<Result<Outcome, FsError>>> + Send;
-
-    /// Like [`Cluster::query`], and also returns the lease that covers the reply.
-    fn query_covered(&self, query: Query) -> impl Future<Output = Covered<Result<Reply, FsError>>> + Send;
-
-    /// Reads metadata and returns the response in the type of the query.
-    fn ask<A>(&self, query: TypedQuery<A>) -> impl Future<Output = Result<A, FsError>> + Send {
-        let (query, take) = query.into_parts();
-        let answer = self.query(query);
-        async move { take_reply(take, answer.await?) }
-    }
+    /// Like [`ClusterExt::query`], and also returns the lease that covers the reply.
+    fn query_covered(&self, query: Query) -> BoxFuture<'_, Covered<Result<Reply, FsError>>>;
 
     /// Assigns a chunk id to `payload`. Chunks that exist before an earlier one is put may be hashed together
     /// with it, which is faster.
-    fn new_chunk(&self, payload: Bytes, place: Option<FilePlace>) -> Self::Chunk;
+    fn new_chunk(&self, payload: Bytes, place: Option<FilePlace>) -> FreshChunk;
 
     /// Stores the data; returns when it is durable on f + 1 voters.
     ///
     /// # Errors
     /// [`FsError::ChunkDead`] if the session of the chunk has ended: create it again.
-    fn put_chunk(&self, chunk: &Self::Chunk) -> impl Future<Output = Result<(), FsError>> + Send;
+    fn put_chunk<'a>(&'a self, chunk: &'a FreshChunk) -> BoxFuture<'a, Result<(), FsError>>;
 
     /// Returns the record of when the leader was last freeing space for waiting writes.
     fn space_progress(&self) -> Activity {
@@ -258,6 +224,11 @@ pub trait Cluster: Send + Sync + 'static {
         Activity::default()
     }
 
+    /// Returns the record of when bytes of reads last arrived.
+    fn read_progress(&self) -> Activity {
+        Activity::default()
+    }
+
     /// Whether a keep-alive is overdue, and for at least `time` the leader has decided no call and no put has
     /// made progress.
     fn is_silent(&self, _time: Duration) -> bool {
@@ -269,19 +240,14 @@ pub trait Cluster: Send + Sync + 'static {
     /// # Errors
     /// [`FsError::Stale`] if no node has the chunk (any more), or its ticket is missing: query the extents
     /// again.
-    fn get_chunk(
-        &self,
-        id: ChunkId,
-        offset: u32,
-        length: u32,
-    ) -> impl Future<Output = Result<Bytes, FsError>> + Send;
+    fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> BoxFuture<'_, Result<Bytes, FsError>>;
 
     /// Like [`Cluster::get_chunk`] for each of `parts`, but with few requests.
-    fn get_parts(&self, parts: &[ChunkPart]) -> impl Future<Output = Result<Vec<Bytes>, FsError>> + Send {
+    fn get_parts<'a>(&'a self, parts: &'a [ChunkPart]) -> BoxFuture<'a, Result<Vec<Bytes>, FsError>> {
         let reads = parts
             .iter()
             .map(|part| self.get_chunk(part.chunk, part.offset, part.length));
-        futures::future::try_join_all(Vec::from_iter(reads))
+        Box::pin(futures::future::try_join_all(reads))
     }
 
     /// Returns the rights of this client's mount token, if it has one.
@@ -356,7 +322,48 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Sets the handler that tells the leader which unlinked inodes this client does not have open.
     fn set_unlinked_handler(&self, handler: UnlinkedHandler);
+
+    /// Ends the session, so that what it held is released immediately. Gives up shortly after `must_exit` is
+    /// cancelled.
+    fn close_before_exit(&self, _must_exit: CancellationToken) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
 }
+
+/// The requests of callers that cache nothing. They are not in [`Cluster`], where they would need another
+/// box.
+pub trait ClusterExt: Cluster {
+    /// Applies `command` once and returns its outcome; waits while no leader can decide. `stored` are the
+    /// chunks that it references as already stored.
+    ///
+    /// # Errors
+    /// The error returned by the cluster; [`FsError::ChunkDead`] if the chunks belong to an earlier session:
+    /// create them again.
+    fn mutate(
+        &self,
+        command: Command,
+        stored: &[FreshChunk],
+    ) -> impl Future<Output = Result<Outcome, FsError>> + Send {
+        async move { self.mutate_covered(command, stored).await.value }
+    }
+
+    /// Reads metadata.
+    ///
+    /// # Errors
+    /// The error returned by the cluster.
+    fn query(&self, query: Query) -> impl Future<Output = Result<Reply, FsError>> + Send {
+        async move { self.query_covered(query).await.value }
+    }
+
+    /// Reads metadata and returns the response in the type of the query.
+    fn ask<A>(&self, query: TypedQuery<A>) -> impl Future<Output = Result<A, FsError>> + Send {
+        let (query, take) = query.into_parts();
+        let answer = self.query(query);
+        async move { take_reply(take, answer.await?) }
+    }
+}
+
+impl<Connected: Cluster + ?Sized> ClusterExt for Connected {}
 
 /// Converts `answer` to the reply type of its query.
 ///

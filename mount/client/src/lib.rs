@@ -7,15 +7,16 @@
 //!    the session's mutations stays at or below the chunk.
 //! 2. [`Cluster::put_chunk`] sends the chunk to the leader or a relay, and waits until the leader knows
 //!    that f + 1 members hold it (P2).
-//! 3. [`Cluster::mutate`] takes a lane, identifies the command by (session, lane, sequence) and sends it over
+//! 3. [`ClusterExt::mutate`] takes a lane, identifies the command by (session, lane, sequence) and sends it
+//! over
 //!    the stream of calls to the current leader. It retries with the same ID until there is a result (P4,
 //!    P6). A new leader that does not know whether the chunks are durable first has the client put them
 //!    again. If the caller stops waiting, the mutation is voided in the background: a no-op is sent under the
 //!    same ID. No other mutation is sent until one of the two is applied, so the abandoned mutation cannot
 //!    take effect after a later change.
 //!
-//! A read: [`Cluster::query`] queries the leader for extents. [`Cluster::get_chunk`] reads the bytes from the
-//! holder with the lowest expected latency, or from the next one if that fails, and verifies them (P3).
+//! A read: [`ClusterExt::query`] queries the leader for extents. [`Cluster::get_chunk`] reads the bytes from
+//! the holder with the lowest expected latency, or from the next one if that fails, and verifies them (P3).
 //!
 //! The main modules, from the top down:
 //!
@@ -83,7 +84,7 @@ pub use chunk::FreshChunk;
 pub use client::Client;
 pub use disk_cache::DiskCache;
 pub use interface::{
-    ChunkPart, Cluster, Covered, FreshContent, LeaseHolder, LockClaim, LockHandler, LockHolder, Report,
+    ChunkPart, Cluster, ClusterExt, Covered, LeaseHolder, LockClaim, LockHandler, LockHolder, Report,
     SendHandler, UnlinkedHandler, WriteBackHolder, take_reply,
 };
 pub use options::{ClientOptions, ConnectError};

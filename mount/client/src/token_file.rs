@@ -59,6 +59,7 @@ impl TokenFile {
 
     /// Returns the mount string, for which it redeems an invitation if necessary: at `addresses`, or without
     /// any at its own. This blocks on the local disk.
+    #[quorumfs_macros::compiled_once]
     pub async fn complete(&mut self, addresses: &[String]) -> anyhow::Result<MountString> {
         if self.path.is_some() && matches!(self.contents, Contents::Invited { .. }) {
             self.contents = self.update(Ok).context(

@@ -31,7 +31,7 @@ use crate::state::pending::Waiting;
 use crate::write::send::{Part, Requester, Source};
 use crate::write_back::WriteBack;
 use crate::write_back::deferral::DirectCommit;
-use crate::{Cluster, Durability, OpenInode, Put};
+use crate::{Durability, OpenInode, Put};
 
 /// Maximum number of unfinished puts that one command waits for. A command that waited for all of them would
 /// free buffer space only after the last put, and the network would be idle until the application has written
@@ -43,14 +43,14 @@ const AWAITED_PUTS_MAX: usize = 8;
 const BACKGROUND_COMMITS_MAX: usize = LANES_MAX as usize / 2;
 
 /// Decides when the data of a file is committed, and whether through the write-back queue.
-pub(crate) struct Committer<C: Cluster> {
-    mount: Arc<Mount<C>>,
-    write_back: Arc<WriteBack<C>>,
+pub(crate) struct Committer {
+    mount: Arc<Mount>,
+    write_back: Arc<WriteBack>,
     background: Semaphore,
 }
 
-impl<C: Cluster> Committer<C> {
-    pub(crate) fn new(mount: Arc<Mount<C>>, write_back: Arc<WriteBack<C>>) -> Self {
+impl Committer {
+    pub(crate) fn new(mount: Arc<Mount>, write_back: Arc<WriteBack>) -> Self {
         Committer {
             write_back,
             background: Semaphore::new(BACKGROUND_COMMITS_MAX),
@@ -61,7 +61,7 @@ impl<C: Cluster> Committer<C> {
     /// Commits the bytes written before the call that are within `scope`.
     pub(crate) async fn commit(
         self: &Arc<Self>,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         scope: Scope,
     ) -> Result<(), FsError> {
         if self.write_back.goes_with_queue(open_inode.inode) {
@@ -95,7 +95,7 @@ impl<C: Cluster> Committer<C> {
     /// Fails if the data is still uncommitted. The change must not be made then.
     pub(crate) async fn commit_before_change(
         self: &Arc<Self>,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
     ) -> Result<(), FsError> {
         match self.commit(open_inode, Scope::Everything).await {
             Err(error) if !open_inode.is_clean() => Err(error),
@@ -111,7 +111,7 @@ impl<C: Cluster> Committer<C> {
 
     /// Tries to commit the data of `open_inode` as part of the write-back queue. Returns false if it needs a
     /// direct commit.
-    async fn commit_with_queue(&self, open_inode: &OpenInode<C>, scope: Scope) -> Result<bool, FsError> {
+    async fn commit_with_queue(&self, open_inode: &OpenInode, scope: Scope) -> Result<bool, FsError> {
         if scope != Scope::Everything {
             return Ok(false);
         }
@@ -135,7 +135,7 @@ impl<C: Cluster> Committer<C> {
     /// Commits outside the queue. Drops `behind_queue` once the entries that must come first are committed.
     async fn commit_directly(
         &self,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         scope: Scope,
         behind_queue: Option<oneshot::Sender<()>>,
     ) -> Result<(), FsError> {
@@ -151,7 +151,7 @@ impl<C: Cluster> Committer<C> {
 
     /// Commits in a background task, unless one is already waiting to commit this file; that task's scope is
     /// then widened to include `scope`.
-    pub(crate) fn commit_in_background(self: &Arc<Self>, open_inode: &OpenInode<C>, scope: Scope) {
+    pub(crate) fn commit_in_background(self: &Arc<Self>, open_inode: &OpenInode, scope: Scope) {
         if let Some(last) = self.write_back.queue_appends(open_inode) {
             drop(self.write_back.start_commits(last));
             if open_inode.state.lock().pending().unentered_bytes() == 0 {
@@ -193,14 +193,14 @@ impl<C: Cluster> Committer<C> {
     }
 
     /// Commits the packs up to the sequence `last`; the caller holds the commit lock.
-    async fn commit_up_to(&self, open_inode: &OpenInode<C>, last: u64) -> Result<(), FsError> {
+    async fn commit_up_to(&self, open_inode: &OpenInode, last: u64) -> Result<(), FsError> {
         self.drop_if_deleted(open_inode);
         let mut result = self.commit_held_append(open_inode).await;
         if open_inode.has_held_append() {
             return result;
         }
         loop {
-            let packs = next_ready_batch::<C>(&open_inode.state.lock(), last);
+            let packs = next_ready_batch(&open_inode.state.lock(), last);
             if packs.is_empty() {
                 return result;
             }
@@ -217,7 +217,7 @@ impl<C: Cluster> Committer<C> {
     /// Commits `packs`, or settles their failure; the caller holds the commit lock.
     pub(crate) async fn send_batch(
         &self,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         packs: &[Arc<Pack>],
     ) -> Result<(), FsError> {
         match self
@@ -232,7 +232,7 @@ impl<C: Cluster> Committer<C> {
 
     /// Drops the data that awaits space if its file was closed and deleted, because it would keep the file's
     /// space from being freed.
-    fn drop_if_deleted(&self, open_inode: &OpenInode<C>) {
+    fn drop_if_deleted(&self, open_inode: &OpenInode) {
         if open_inode.awaiting_space().is_none() || self.mount.open.use_count(open_inode.inode) > 0 {
             return;
         }
@@ -250,9 +250,9 @@ impl<C: Cluster> Committer<C> {
     /// the call: in the same command, unless the cluster rejects that.
     pub(crate) async fn commit_with(
         &self,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         operation: Operation,
-        requester: Requester<'_, C>,
+        requester: Requester<'_>,
     ) -> Result<Outcome, FsError> {
         let conflicts = open_inode.state.lock().pending().conflicts();
         let direct = self
@@ -317,7 +317,7 @@ impl<C: Cluster> Committer<C> {
 
     /// Waits until the mount can buffer more data of `open_inode`, and commits all dirty files meanwhile. Any
     /// put helps to free space. Returns false if the buffers are full of data that awaits space.
-    async fn has_buffer_space(self: &Arc<Self>, open_inode: &OpenInode<C>) -> Result<bool, FsError> {
+    async fn has_buffer_space(self: &Arc<Self>, open_inode: &OpenInode) -> Result<bool, FsError> {
         let commit_all = || {
             for dirty in self.mount.dirty.open_inodes() {
                 self.commit_in_background(&dirty, Scope::Everything);
@@ -330,7 +330,7 @@ impl<C: Cluster> Committer<C> {
     }
 
     /// Commits the held append, if any; the caller holds the commit lock.
-    async fn commit_held_append(&self, open_inode: &OpenInode<C>) -> Result<(), FsError> {
+    async fn commit_held_append(&self, open_inode: &OpenInode) -> Result<(), FsError> {
         let Some(held) = open_inode.close_append() else {
             return Ok(());
         };
@@ -349,8 +349,8 @@ impl<C: Cluster> Committer<C> {
     /// must precede it.
     async fn begin_unbuffered<'a>(
         self: &'a Arc<Self>,
-        open_inode: &'a OpenInode<C>,
-    ) -> Result<DirectCommit<'a, C>, FsError> {
+        open_inode: &'a OpenInode,
+    ) -> Result<DirectCommit<'a>, FsError> {
         if self.mount.options.call_timeout.is_some() && !open_inode.state.lock().pending().buffer().is_clean()
         {
             // Unlike `commit_earlier`, this commit goes on if the call times out.
@@ -365,8 +365,8 @@ impl<C: Cluster> Committer<C> {
     /// holds the commit lock.
     async fn commit_earlier(
         &self,
-        open_inode: &OpenInode<C>,
-        direct: &DirectCommit<'_, C>,
+        open_inode: &OpenInode,
+        direct: &DirectCommit<'_>,
     ) -> Result<u64, FsError> {
         let last = self.write_back.last_in_order(direct);
         // Lost data is recorded for the handles.
@@ -389,7 +389,7 @@ fn cuts_off_pending<Put>(operation: &Operation, state: &InodeState<Put>) -> bool
 
 /// Returns the packs up to `last` for the next command, of which at most [`AWAITED_PUTS_MAX`] have unfinished
 /// puts.
-fn next_ready_batch<C: Cluster>(state: &InodeState<Put<C>>, last: u64) -> Vec<Arc<Pack>> {
+fn next_ready_batch(state: &InodeState<Put>, last: u64) -> Vec<Arc<Pack>> {
     let mut awaited = 0;
     let is_ready = |pack: &Arc<Pack>| {
         let put = state.pending().puts().get(&pack.sequence);

@@ -65,32 +65,37 @@ const CONCURRENT_COMMITS_MAX: usize = 16;
 
 /// A mounted filesystem. The crate documentation describes its components.
 #[derive(quorumfs_macros::ThreadSafe)]
-pub struct Filesystem<C: Cluster = quorumfs_client::Client> {
-    pub(crate) mount: Arc<Mount<C>>,
-    write_back: Arc<WriteBack<C>>,
-    pub(crate) committer: Arc<Committer<C>>,
-    metadata: Arc<Metadata<C>>,
-    reads: Arc<Reads<C>>,
-    pages: Arc<KernelPages<C>>,
-    locks: Arc<FileLocks<C>>,
-    directories: Directories<C>,
-    snapshots: Snapshots<C>,
-    pub(crate) reclaimer: Reclaimer<C>,
+pub struct Filesystem {
+    pub(crate) mount: Arc<Mount>,
+    write_back: Arc<WriteBack>,
+    pub(crate) committer: Arc<Committer>,
+    metadata: Arc<Metadata>,
+    reads: Arc<Reads>,
+    pages: Arc<KernelPages>,
+    locks: Arc<FileLocks>,
+    directories: Directories,
+    snapshots: Snapshots,
+    pub(crate) reclaimer: Reclaimer,
     is_disconnected: std::sync::atomic::AtomicBool,
 }
 
-impl<C: Cluster> Filesystem<C> {
+impl Filesystem {
     /// Creates a filesystem without leases, so every call goes to the cluster. Its background tasks run under
     /// `tasks` and end when it is dropped. Must be called within a tokio runtime.
-    pub fn new(cluster: C, options: FsOptions, tasks: &Arc<Tasks>) -> Arc<Filesystem<C>> {
-        Filesystem::start(cluster, options, tasks, false)
+    pub fn new(cluster: impl Cluster, options: FsOptions, tasks: &Arc<Tasks>) -> Arc<Filesystem> {
+        Filesystem::start(Arc::new(cluster), options, tasks, false)
     }
 
     /// Like [`Filesystem::new`], but takes leases, which let it cache metadata and defer changes.
-    pub fn with_leases(cluster: C, options: FsOptions, tasks: &Arc<Tasks>) -> Arc<Filesystem<C>> {
-        let filesystem = Filesystem::start(cluster, options, tasks, true);
+    pub fn with_leases(cluster: impl Cluster, options: FsOptions, tasks: &Arc<Tasks>) -> Arc<Filesystem> {
+        let filesystem = Filesystem::start(Arc::new(cluster), options, tasks, true);
+        Filesystem::take_leases(&filesystem);
+        filesystem
+    }
+
+    fn take_leases(filesystem: &Arc<Filesystem>) {
         let cluster = &filesystem.mount.cluster;
-        cluster.take_leases(Box::new(Recalls(Arc::downgrade(&filesystem))));
+        cluster.take_leases(Box::new(Recalls(Arc::downgrade(filesystem))));
         cluster.keep_locks(Box::new(Claimant(Arc::downgrade(&filesystem.mount))));
         if filesystem.mount.options.saving.is_some() {
             filesystem.write_back.enable_saving();
@@ -99,11 +104,15 @@ impl<C: Cluster> Filesystem<C> {
             let write_back = Arc::downgrade(&filesystem.write_back);
             cluster.take_writes(Box::new(Holder(write_back, filesystem.mount.options.durability)));
         }
-        filesystem
     }
 
-    fn start(cluster: C, options: FsOptions, tasks: &Arc<Tasks>, takes_leases: bool) -> Arc<Filesystem<C>> {
-        let mount = Arc::new(Mount::new(Arc::new(cluster), options, takes_leases));
+    fn start(
+        cluster: Arc<dyn Cluster>,
+        options: FsOptions,
+        tasks: &Arc<Tasks>,
+        takes_leases: bool,
+    ) -> Arc<Filesystem> {
+        let mount = Arc::new(Mount::new(cluster, options, takes_leases));
         let write_back = Arc::new(WriteBack::new(mount.clone()));
         let committer = Arc::new(Committer::new(mount.clone(), write_back.clone()));
         let metadata = Arc::new(Metadata::new(mount.clone(), write_back.clone()));
@@ -165,7 +174,7 @@ impl<C: Cluster> Filesystem<C> {
             tasks
                 .worker("refresh-bases", &Arc::downgrade(&filesystem.mount))
                 .every(refresh::CHECK_INTERVAL)
-                .start_with_state(async |mount: Weak<Mount<C>>, confirmations: &mut Confirmations| {
+                .start_with_state(async |mount: Weak<Mount>, confirmations: &mut Confirmations| {
                     let Some(mount) = mount.upgrade() else {
                         return Ok(Step::Done);
                     };
@@ -187,47 +196,47 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Returns the cluster.
-    pub fn cluster(&self) -> &C {
-        &self.mount.cluster
+    pub fn cluster(&self) -> &dyn Cluster {
+        &*self.mount.cluster
     }
 
     /// Gives access to metadata queries.
-    pub fn metadata(&self) -> &Arc<Metadata<C>> {
+    pub fn metadata(&self) -> &Arc<Metadata> {
         &self.metadata
     }
 
     /// Gives access to the file locks.
-    pub fn locks(&self) -> &Arc<FileLocks<C>> {
+    pub fn locks(&self) -> &Arc<FileLocks> {
         &self.locks
     }
 
     /// Gives access to the directory listings.
-    pub fn directories(&self) -> &Directories<C> {
+    pub fn directories(&self) -> &Directories {
         &self.directories
     }
 
     /// Gives access to the snapshots.
-    pub fn snapshots(&self) -> &Snapshots<C> {
+    pub fn snapshots(&self) -> &Snapshots {
         &self.snapshots
     }
 
     /// Gives access to the cache of leased metadata.
-    pub fn leases(&self) -> &Leases<C> {
+    pub fn leases(&self) -> &Leases {
         &self.mount.leases
     }
 
     /// Gives access to the component that manages the kernel's page cache.
-    pub fn pages(&self) -> &Arc<KernelPages<C>> {
+    pub fn pages(&self) -> &Arc<KernelPages> {
         &self.pages
     }
 
     /// Gives access to the write-back queue.
-    pub fn write_back(&self) -> &Arc<WriteBack<C>> {
+    pub fn write_back(&self) -> &Arc<WriteBack> {
         &self.write_back
     }
 
     /// Gives access to the recovery directory.
-    pub fn recovery(&self) -> &RecoveryDirectory<C> {
+    pub fn recovery(&self) -> &RecoveryDirectory {
         self.write_back.recovery()
     }
 
@@ -269,6 +278,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Commits all deferred changes, dirty data and access times, and releases unused unlinked inodes. Tries
     /// every file, and returns the first failure. Also fails, once, if a deferred change was rejected
     /// earlier.
+    #[quorumfs_macros::compiled_once]
     pub async fn flush_all(&self) -> Result<(), FsError> {
         let committed = self.commit_all().await;
         let tidying = async {
@@ -282,6 +292,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Commits all deferred changes and dirty data, and returns the first failure. Failures are still
     /// reported to the affected handles.
+    #[quorumfs_macros::compiled_once]
     pub async fn commit_all(&self) -> Result<(), FsError> {
         let queue = self.write_back.commit_queue().await;
         let commit =
@@ -297,6 +308,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Like [`Filesystem::commit_all`], but also fails, once, if a change was rejected earlier. For a caller
     /// who `may_unmount`, this takes the place of the report to the unmount.
+    #[quorumfs_macros::compiled_once]
     pub async fn sync_all(&self, may_unmount: bool) -> Result<(), FsError> {
         let committed = self.commit_all().await;
         committed.and(self.write_back.report_to_sync_all(may_unmount))
@@ -369,9 +381,9 @@ pub(crate) fn tick_period(options: &FsOptions) -> Duration {
 
 /// Receives lease recalls and other requests from the cluster. The reference is weak, because the filesystem
 /// owns the cluster client.
-pub(crate) struct Recalls<C: Cluster>(pub(crate) Weak<Filesystem<C>>);
+pub(crate) struct Recalls(pub(crate) Weak<Filesystem>);
 
-impl<C: Cluster> LeaseHolder for Recalls<C> {
+impl LeaseHolder for Recalls {
     fn recall(&self, index: u64, recalled: &[ChangedInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
         self.recall_updating(index, recalled, &[])
     }

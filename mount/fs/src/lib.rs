@@ -110,7 +110,7 @@ pub use self::state::buffer as write_buffer;
 pub use self::state::recent_lookups::ThreadId;
 pub use self::state::unlinked::UnlinkedBy;
 pub use self::write_back::{DivertedDirectories, RecoveryDirectory, Safety, Saving, WriteBack};
-pub use quorumfs_client::{Cluster, FreshContent};
+pub use quorumfs_client::{Cluster, ClusterExt, FreshChunk};
 pub use quorumfs_proto::Durability;
 
 /// The calls that are durable when they return, regardless of [`Durability`]. A mount with `dirsync` or
@@ -188,7 +188,7 @@ impl Default for FsOptions {
 }
 
 /// The future of a chunk that is being put.
-type Put<C> = Shared<BoxFuture<'static, Result<<C as Cluster>::Chunk, FsError>>>;
+type Put = Shared<BoxFuture<'static, Result<FreshChunk, FsError>>>;
 
 /// The state shared by all handles of a file.
-type OpenInode<C> = Arc<SharedInode<Put<C>>>;
+type OpenInode = Arc<SharedInode<Put>>;

@@ -80,19 +80,19 @@ enum Progress {
 }
 
 /// Takes and releases the file locks of applications.
-pub struct FileLocks<C: Cluster> {
-    mount: Arc<Mount<C>>,
-    committer: Arc<Committer<C>>,
-    metadata: Arc<Metadata<C>>,
-    pages: Arc<KernelPages<C>>,
+pub struct FileLocks {
+    mount: Arc<Mount>,
+    committer: Arc<Committer>,
+    metadata: Arc<Metadata>,
+    pages: Arc<KernelPages>,
 }
 
-impl<C: Cluster> FileLocks<C> {
+impl FileLocks {
     pub(crate) fn new(
-        mount: Arc<Mount<C>>,
-        committer: Arc<Committer<C>>,
-        metadata: Arc<Metadata<C>>,
-        pages: Arc<KernelPages<C>>,
+        mount: Arc<Mount>,
+        committer: Arc<Committer>,
+        metadata: Arc<Metadata>,
+        pages: Arc<KernelPages>,
     ) -> Self {
         FileLocks {
             committer,
@@ -107,6 +107,7 @@ impl<C: Cluster> FileLocks<C> {
     /// # Errors
     /// [`FsError::WouldBlock`] on a conflict; [`FsError::Deadlock`]; [`FsError::NoLocks`] if the file has too
     /// many locks or the nodes do not support them; [`FsError::TimedOut`] if the caller is interrupted.
+    #[quorumfs_macros::compiled_once]
     pub async fn lock(
         self: &Arc<Self>,
         handle: Handle,
@@ -181,6 +182,7 @@ impl<C: Cluster> FileLocks<C> {
     }
 
     /// Releases the locks that `owner` holds in `range`.
+    #[quorumfs_macros::compiled_once]
     pub async fn unlock(
         self: &Arc<Self>,
         handle: Handle,
@@ -444,7 +446,7 @@ impl<C: Cluster> FileLocks<C> {
     ///
     /// # Errors
     /// [`FsError::Io`] if a lock that was taken through the handle was lost.
-    pub(crate) fn file_of_request(&self, handle: Handle) -> Result<Arc<OpenFile<Put<C>>>, FsError> {
+    pub(crate) fn file_of_request(&self, handle: Handle) -> Result<Arc<OpenFile<Put>>, FsError> {
         let file = self.mount.open.get(handle)?;
         if file.is_fenced()
             || self

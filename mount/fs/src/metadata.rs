@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use parking_lot::Mutex;
+use quorumfs_client::FreshChunk;
 use quorumfs_client::take_reply;
 use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
 use quorumfs_proto::query::{DirectoryPage, EntryDetail, Reply, TypedQuery};
@@ -26,7 +27,6 @@ use quorumfs_proto::{Attributes, Command, FsError, InodeNumber, Operation, Outco
 
 use self::overlay::Overlay;
 use self::quota::RecentSpace;
-use crate::Cluster;
 use crate::kernel::interrupt::interruptible;
 use crate::mount::Mount;
 use crate::prefetch::{Kind, Prefetcher};
@@ -36,15 +36,15 @@ use crate::write_back::WriteBack;
 
 /// Queries and changes metadata, consistently with the cache and the deferred changes.
 #[derive(quorumfs_macros::ThreadSafe)]
-pub struct Metadata<C: Cluster> {
-    mount: Arc<Mount<C>>,
-    write_back: Arc<WriteBack<C>>,
-    pub(crate) prefetcher: Arc<Prefetcher<C>>,
+pub struct Metadata {
+    mount: Arc<Mount>,
+    write_back: Arc<WriteBack>,
+    pub(crate) prefetcher: Arc<Prefetcher>,
     recent_space: Mutex<Option<RecentSpace>>,
 }
 
-impl<C: Cluster> Metadata<C> {
-    pub(crate) fn new(mount: Arc<Mount<C>>, write_back: Arc<WriteBack<C>>) -> Self {
+impl Metadata {
+    pub(crate) fn new(mount: Arc<Mount>, write_back: Arc<WriteBack>) -> Self {
         Metadata {
             prefetcher: Arc::new(Prefetcher::new(mount.clone())),
             recent_space: Mutex::default(),
@@ -64,6 +64,7 @@ impl<C: Cluster> Metadata<C> {
         self.ask(Query::attributes(inode)).await
     }
 
+    #[quorumfs_macros::compiled_once]
     pub(crate) async fn query(&self, query: Query) -> Result<Reply, FsError> {
         self.query_in_pages(query, DIRECTORY_REPLY_BYTES_MAX).await
     }
@@ -203,7 +204,11 @@ impl<C: Cluster> Metadata<C> {
 
     /// Sends `command` and updates the attributes of open files. `stored` lists its chunks, which have
     /// already been put.
-    pub(crate) async fn mutate_all(&self, command: Command, stored: &[C::Chunk]) -> Result<Outcome, FsError> {
+    pub(crate) async fn mutate_all(
+        &self,
+        command: Command,
+        stored: &[FreshChunk],
+    ) -> Result<Outcome, FsError> {
         self.mutate_since(&self.mount.tenures.period(), command, stored)
             .await
     }
@@ -213,7 +218,7 @@ impl<C: Cluster> Metadata<C> {
         &self,
         began: &Period,
         command: Command,
-        stored: &[C::Chunk],
+        stored: &[FreshChunk],
     ) -> Result<Outcome, FsError> {
         self.write_back
             .commit_before_operations(&command.operations)

@@ -25,24 +25,24 @@ use crate::{Cluster, FsOptions, Put};
 
 /// The cluster, the options and the tables of one mount. Each table has its own locks.
 #[derive(quorumfs_macros::ThreadSafe)]
-pub(crate) struct Mount<C: Cluster> {
-    pub cluster: Arc<C>,
+pub(crate) struct Mount {
+    pub cluster: Arc<dyn Cluster>,
     pub options: FsOptions,
-    pub open: OpenFiles<Put<C>>,
+    pub open: OpenFiles<Put>,
     pub lock_table: LockTable,
     pub unlinked: Unlinked,
     pub recent_lookups: RecentLookups,
     pub access_times: AccessTimes,
-    pub dirty: DirtyData<C>,
-    pub leases: Leases<C>,
+    pub dirty: DirtyData,
+    pub leases: Leases,
     pub chunks: ChunkCache,
     pub tenures: Tenures,
     pub space: SpaceReports,
     pub flights: Flights,
 }
 
-impl<C: Cluster> Mount<C> {
-    pub(crate) fn new(cluster: Arc<C>, options: FsOptions, takes_leases: bool) -> Self {
+impl Mount {
+    pub(crate) fn new(cluster: Arc<dyn Cluster>, options: FsOptions, takes_leases: bool) -> Self {
         let flag = |risk| RiskFlag::new(options.at_risk, risk);
         Mount {
             open: OpenFiles::new(

@@ -34,7 +34,7 @@ use crate::caches::kernel_sizes::KernelSizes;
 use crate::caches::page_tail::{PAGE_BYTES, PageTail, Reader};
 use crate::handles::OpenFile;
 use crate::mount::Mount;
-use crate::{Cluster, OpenInode, Put};
+use crate::{OpenInode, Put};
 
 /// Maximum time that the reply to a write waits for the drop of a page. The kernel may keep that page locked
 /// until it gets the reply, which blocks the drop. Timing out is safe in that case, because applications
@@ -75,13 +75,13 @@ pub trait PageCache: Send + Sync {
 }
 
 /// Keeps the kernel's page cache consistent with the sizes and versions that replies report.
-pub struct KernelPages<C: Cluster> {
-    mount: Arc<Mount<C>>,
+pub struct KernelPages {
+    mount: Arc<Mount>,
     page_cache: OnceLock<Arc<dyn PageCache>>,
 }
 
-impl<C: Cluster> KernelPages<C> {
-    pub(crate) fn new(mount: Arc<Mount<C>>) -> Self {
+impl KernelPages {
+    pub(crate) fn new(mount: Arc<Mount>) -> Self {
         KernelPages {
             page_cache: OnceLock::default(),
             mount,
@@ -112,7 +112,7 @@ impl<C: Cluster> KernelPages<C> {
     /// Drops the pages of an open file if some may be older than `version`. Usually a recall has done that,
     /// but no mount gets a lease on a file that several mounts keep changing. Returns whether it has
     /// dropped them.
-    async fn drop_outdated(&self, open_inode: &OpenInode<C>, version: u64) -> bool {
+    async fn drop_outdated(&self, open_inode: &OpenInode, version: u64) -> bool {
         open_inode.await_own_change(version).await;
         if self.page_cache.get().is_none() || self.mount.open.page_versions.are_of(open_inode.inode, version)
         {
@@ -129,7 +129,7 @@ impl<C: Cluster> KernelPages<C> {
 
     /// Drops the file's pages shortly after a read if this mount has no lease on it, because no recall would
     /// announce a change.
-    pub(crate) fn expire_unleased(&self, open_inode: &OpenInode<C>) {
+    pub(crate) fn expire_unleased(&self, open_inode: &OpenInode) {
         let Some(page_cache) = self.page_cache.get() else {
             return;
         };
@@ -159,6 +159,7 @@ impl<C: Cluster> KernelPages<C> {
 
     /// Called before `attributes` are reported to `caller`, who may be in lseek(2) and then uses the kernel's
     /// size instead.
+    #[quorumfs_macros::compiled_once]
     pub async fn prepare_smaller_size(&self, attributes: &Attributes, caller: Reader) {
         if let Some(open_inode) = self.mount.open.find(attributes.inode)
             && self.sizes().of(attributes.inode).settled > attributes.size
@@ -169,7 +170,7 @@ impl<C: Cluster> KernelPages<C> {
 
     /// Waits until the kernel's size of the file is at most the newest known one. Returns false if that
     /// cannot be ensured.
-    pub(crate) async fn shrink(&self, open_inode: &OpenInode<C>, user: Reader) -> bool {
+    pub(crate) async fn shrink(&self, open_inode: &OpenInode, user: Reader) -> bool {
         let Some(page_cache) = self.page_cache.get().cloned() else {
             return false;
         };
@@ -177,13 +178,13 @@ impl<C: Cluster> KernelPages<C> {
         let (file, sizes) = (Arc::clone(open_inode), Arc::clone(self.sizes()));
         let observing = quorumfs_runtime::blocking(move || {
             let _lock = lock;
-            if sizes.of(file.inode).now <= newest_size::<C>(&file) {
+            if sizes.of(file.inode).now <= newest_size(&file) {
                 return true;
             }
             sizes.begin_observation(file.inode);
             let retry = Retry::every(Duration::from_millis(1)).within(EXTENSION_TIME_MAX);
             while Arc::strong_count(&file.extensions) > 1 && retry.again_blocking() {}
-            let size = page_cache.shrink(file.inode, user, &|| newest_size::<C>(&file));
+            let size = page_cache.shrink(file.inode, user, &|| newest_size(&file));
             size.inspect(|size| sizes.end_observation(file.inode, *size))
                 .is_some()
         });
@@ -204,7 +205,7 @@ impl<C: Cluster> KernelPages<C> {
 
     /// Makes the kernel write back what applications have stored in shared mappings of these `files`. FUSE
     /// can only do so by dropping the pages, so files that nobody maps are left alone.
-    pub(crate) async fn write_back_mappings(&self, files: Vec<Arc<OpenFile<Put<C>>>>) {
+    pub(crate) async fn write_back_mappings(&self, files: Vec<Arc<OpenFile<Put>>>) {
         let Some(page_cache) = self.page_cache.get().cloned() else {
             return;
         };
@@ -267,7 +268,7 @@ impl<C: Cluster> KernelPages<C> {
         &self,
         mut attributes: Attributes,
         report: impl FnOnce(&mut PageTail, &mut Attributes),
-    ) -> (Attributes, Option<OpenInode<C>>) {
+    ) -> (Attributes, Option<OpenInode>) {
         self.mount.access_times.complete(&mut attributes);
         let Some(open_inode) = self.mount.open.find(attributes.inode) else {
             if attributes.kind == FileKind::File && self.is_attached() {
@@ -286,7 +287,7 @@ impl<C: Cluster> KernelPages<C> {
 
     /// Waits until `size` may be reported for `open_inode`. The caller holds neither the commit lock nor
     /// anything that a read waits for.
-    pub(crate) async fn prepare_size(&self, open_inode: &OpenInode<C>, size: u64) {
+    pub(crate) async fn prepare_size(&self, open_inode: &OpenInode, size: u64) {
         self.sizes().raise(open_inode.inode, size);
         if !open_inode.state.lock().tail.try_report(size) {
             Box::pin(self.drop_and_report(open_inode, size, PageTail::try_report)).await;
@@ -295,7 +296,7 @@ impl<C: Cluster> KernelPages<C> {
 
     /// Like [`KernelPages::prepare_size`], for the reply to an append that the kernel believes to end at
     /// `end`.
-    pub(crate) async fn prepare_append_reply(&self, open_inode: &OpenInode<C>, end: u64) {
+    pub(crate) async fn prepare_append_reply(&self, open_inode: &OpenInode, end: u64) {
         let true_end = {
             let state = open_inode.state.lock();
             // A held or deferred append has no offset yet.
@@ -309,17 +310,17 @@ impl<C: Cluster> KernelPages<C> {
         }
     }
 
-    async fn extend(&self, open_inode: &OpenInode<C>, size: u64) {
+    async fn extend(&self, open_inode: &OpenInode, size: u64) {
         if let Some(page_cache) = self.page_cache.get().cloned() {
             let (file, sizes) = (Arc::clone(open_inode), Arc::clone(self.sizes()));
-            let _ = quorumfs_runtime::blocking(move || extend::<C>(&file, &*page_cache, &sizes, size)).await;
+            let _ = quorumfs_runtime::blocking(move || extend(&file, &*page_cache, &sizes, size)).await;
         }
     }
 
     /// Drops the pages that prevent reporting `size`, unless `try_report` succeeds meanwhile.
     async fn drop_and_report(
         &self,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         size: u64,
         try_report: fn(&mut PageTail, u64) -> bool,
     ) {
@@ -342,7 +343,7 @@ impl<C: Cluster> KernelPages<C> {
     /// Like [`KernelPages::prepare_size`], for the reply to a page-cache write that ends at offset `end`.
     /// Only one page may need to be dropped: the page that a short read padded with zeros after the write was
     /// sent. The kernel may hold the locks of other pages of the write until the reply.
-    pub(crate) async fn prepare_write_reply(&self, open_inode: &OpenInode<C>, end: u64) {
+    pub(crate) async fn prepare_write_reply(&self, open_inode: &OpenInode, end: u64) {
         let page_cache = {
             let tail = &mut open_inode.state.lock().tail;
             match self.page_cache.get() {
@@ -370,7 +371,7 @@ impl<C: Cluster> KernelPages<C> {
     pub fn recall_content(
         self: &Arc<Self>,
         recalled: &[ChangedInode],
-    ) -> impl Future<Output = ()> + Send + use<C> {
+    ) -> impl Future<Output = ()> + Send + use<> {
         let changed = recalled
             .iter()
             .filter(|recalled| recalled.content == ContentChange::Changed);
@@ -393,7 +394,7 @@ impl<C: Cluster> KernelPages<C> {
 
     /// Drops the pages that a direct write has outdated. The kernel has done so before the write, but may
     /// have read them again since.
-    pub(crate) async fn drop_overwritten(&self, open_inode: &OpenInode<C>, range: Range<u64>) {
+    pub(crate) async fn drop_overwritten(&self, open_inode: &OpenInode, range: Range<u64>) {
         if open_inode.state.lock().has_cached_reads {
             self.drop_range(open_inode.inode, range, OVERWRITTEN_TIMEOUT)
                 .await;
@@ -429,7 +430,7 @@ impl<C: Cluster> KernelPages<C> {
     }
 
     /// Drops pages of `open_inode` from the offset `from` on, because they may be stale.
-    pub(crate) async fn drop_pages(&self, open_inode: &OpenInode<C>, from: u64) {
+    pub(crate) async fn drop_pages(&self, open_inode: &OpenInode, from: u64) {
         if let Some(page_cache) = self.page_cache.get().cloned() {
             let inode = open_inode.inode;
             let _ = quorumfs_runtime::blocking(move || page_cache.drop_from(inode, from)).await;
@@ -437,15 +438,15 @@ impl<C: Cluster> KernelPages<C> {
     }
 }
 
-fn newest_size<C: Cluster>(open_inode: &OpenInode<C>) -> u64 {
+fn newest_size(open_inode: &OpenInode) -> u64 {
     open_inode.attributes().map_or(0, |file| file.size)
 }
 
 /// Tells the kernel that `open_inode` has at least `size` bytes, unless it has been truncated since. No page
 /// may have zeros below that size.
-fn extend<C: Cluster>(open_inode: &OpenInode<C>, page_cache: &dyn PageCache, sizes: &KernelSizes, size: u64) {
+fn extend(open_inode: &OpenInode, page_cache: &dyn PageCache, sizes: &KernelSizes, size: u64) {
     let extending = Arc::clone(&open_inode.extensions);
-    let size = size.min(newest_size::<C>(open_inode));
+    let size = size.min(newest_size(open_inode));
     if size == 0 {
         return;
     }
@@ -453,7 +454,7 @@ fn extend<C: Cluster>(open_inode: &OpenInode<C>, page_cache: &dyn PageCache, siz
     page_cache.extend(open_inode.inode, size);
     drop(extending);
     // A truncation on this mount may have overtaken the extension. The drop makes the kernel query the size.
-    let current = newest_size::<C>(open_inode);
+    let current = newest_size(open_inode);
     if current < size {
         page_cache.drop_from(open_inode.inode, current);
     }
@@ -468,14 +469,14 @@ enum DropScope {
     OnePage,
 }
 
-impl<C: Cluster> KernelPages<C> {
+impl KernelPages {
     /// Drops pages of `open_inode`, and waits for readers that may still copy from them. With
     /// `DropScope::FromZeros`, records `size` as reported before the drop ends. Runs to completion on a
     /// thread that may wait for the kernel, even if no caller waits any more. Returns a receiver that
     /// resolves when the pages are dropped, and the handle of the whole task.
     fn spawn_drop(
         &self,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         lock: OwnedMutexGuard<()>,
         page_cache: Arc<dyn PageCache>,
         size: u64,
@@ -502,7 +503,7 @@ impl<C: Cluster> KernelPages<C> {
             page_cache.wait_for_readers(&readers);
             if scope == DropScope::FromZeros {
                 open_inode.state.lock().tail.report(size);
-                extend::<C>(&open_inode, &*page_cache, &sizes, size);
+                extend(&open_inode, &*page_cache, &sizes, size);
             }
             open_inode.state.lock().tail.end_drop(Instant::now());
             drop(lock);

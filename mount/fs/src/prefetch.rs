@@ -41,7 +41,7 @@ use crate::caches::file_extents::EXTENTS_OF_FILE_MAX;
 use crate::handles::OpenFile;
 use crate::mount::Mount;
 use crate::readahead::HEAD_BYTES;
-use crate::{Cluster, Durability, Put, Synchronous, caches};
+use crate::{Durability, Put, Synchronous, caches};
 
 /// Maximum window for file data, and for everything else: 256 write leases, or listings with 14,000 entries.
 const DATA_WINDOW_MAX: u64 = 8 << 20;
@@ -74,8 +74,8 @@ const PLACES_MAX: usize = 16 << 10;
 
 /// Fetches what applications will probably need next.
 #[derive(quorumfs_macros::ThreadSafe)]
-pub(crate) struct Prefetcher<C: Cluster> {
-    mount: Arc<Mount<C>>,
+pub(crate) struct Prefetcher {
+    mount: Arc<Mount>,
     /// Locked before the leased metadata, and never held across an await.
     state: Mutex<State>,
     /// Notified when something leaves [`State::in_flight`].
@@ -128,8 +128,8 @@ impl State {
     }
 }
 
-impl<C: Cluster> Prefetcher<C> {
-    pub(crate) fn new(mount: Arc<Mount<C>>) -> Self {
+impl Prefetcher {
+    pub(crate) fn new(mount: Arc<Mount>) -> Self {
         let state = State {
             places: caches::by_inode(PLACES_MAX, UnitWeighter),
             walks: Kind::ALL.map(|_| (Walk::default(), Instant::now())),
@@ -259,7 +259,7 @@ impl<C: Cluster> Prefetcher<C> {
     }
 
     /// Lets the reader of a large file start small, unless the previous such file was read beyond its head.
-    pub(crate) fn note_open(&self, file: &OpenFile<Put<C>>) {
+    pub(crate) fn note_open(&self, file: &OpenFile<Put>) {
         if self.mount.leases.takes_leases
             && self.reach.load(Relaxed) <= HEAD_BYTES
             && file.open_inode.size() > SMALL_FILE_BYTES_MAX
@@ -268,7 +268,7 @@ impl<C: Cluster> Prefetcher<C> {
         }
     }
 
-    pub(crate) fn note_close(&self, file: &OpenFile<Put<C>>) {
+    pub(crate) fn note_close(&self, file: &OpenFile<Put>) {
         let Some(reach) = file.readahead.lock().reach() else {
             return;
         };

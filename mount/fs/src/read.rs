@@ -27,6 +27,7 @@ use futures::future::{FutureExt as _, try_join_all};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use quorumfs_client::ChunkPart;
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::query::ExtentsPage;
 use quorumfs_proto::{Extent, FsError, Query};
@@ -44,7 +45,7 @@ use crate::pages::KernelPages;
 use crate::readahead::{Budget, FETCH_BYTES, Observation, Pattern, ReadaheadLimits};
 use crate::state::buffer::{self, DirtyPart, Scope};
 use crate::write_back::WriteBack;
-use crate::{Cluster, OpenInode, Put};
+use crate::{OpenInode, Put};
 
 /// Concurrent fetches for one chunk span.
 const CONCURRENT_FETCHES_MAX: usize = 16;
@@ -94,24 +95,24 @@ struct RangeView {
 const READAHEAD_FETCHES_MAX: usize = 16;
 
 /// Reads file data.
-pub(crate) struct Reads<C: Cluster> {
-    mount: Arc<Mount<C>>,
-    write_back: Arc<WriteBack<C>>,
-    committer: Arc<Committer<C>>,
-    metadata: Arc<Metadata<C>>,
-    pages: Arc<KernelPages<C>>,
+pub(crate) struct Reads {
+    mount: Arc<Mount>,
+    write_back: Arc<WriteBack>,
+    committer: Arc<Committer>,
+    metadata: Arc<Metadata>,
+    pages: Arc<KernelPages>,
     readahead_permits: Semaphore,
     /// Locked after the readahead state of a handle.
     readahead_budget: Mutex<Budget>,
 }
 
-impl<C: Cluster> Reads<C> {
+impl Reads {
     pub(crate) fn new(
-        mount: Arc<Mount<C>>,
-        write_back: Arc<WriteBack<C>>,
-        committer: Arc<Committer<C>>,
-        metadata: Arc<Metadata<C>>,
-        pages: Arc<KernelPages<C>>,
+        mount: Arc<Mount>,
+        write_back: Arc<WriteBack>,
+        committer: Arc<Committer>,
+        metadata: Arc<Metadata>,
+        pages: Arc<KernelPages>,
     ) -> Self {
         Reads {
             write_back,
@@ -127,7 +128,7 @@ impl<C: Cluster> Reads<C> {
     /// Reads on behalf of the kernel, and records a short read for [`crate::caches::page_tail`].
     pub(crate) async fn read_current(
         self: &Arc<Self>,
-        file: &OpenFile<Put<C>>,
+        file: &OpenFile<Put>,
         offset: u64,
         length: u32,
         is_direct: bool,
@@ -210,7 +211,7 @@ impl<C: Cluster> Reads<C> {
 
     /// Retries the data that [`is_overtaken`], which moves it to the recovery directory. Fails if there is no
     /// space for that either, because a read would mix the file with data that will never be part of it.
-    async fn set_overtaken_aside(&self, open_inode: &OpenInode<C>) -> Result<(), FsError> {
+    async fn set_overtaken_aside(&self, open_inode: &OpenInode) -> Result<(), FsError> {
         let _recorded = self.committer.commit(open_inode, Scope::Everything).await;
         check_interrupted()?;
         match is_overtaken(&open_inode.state.lock()) {
@@ -222,7 +223,7 @@ impl<C: Cluster> Reads<C> {
     /// Reads committed data of one of these content `versions`, or fails with [`FsError::Stale`].
     pub(crate) async fn read_at_version(
         self: &Arc<Self>,
-        file: &OpenFile<Put<C>>,
+        file: &OpenFile<Put>,
         versions: std::ops::RangeInclusive<u64>,
         offset: u64,
         length: u32,
@@ -252,7 +253,7 @@ impl<C: Cluster> Reads<C> {
     /// Records a read, and starts the readahead that it calls for.
     fn observe(
         self: &Arc<Self>,
-        file: &OpenFile<Put<C>>,
+        file: &OpenFile<Put>,
         offset: u64,
         length: u32,
         ahead: ReadaheadLimits,
@@ -268,7 +269,7 @@ impl<C: Cluster> Reads<C> {
 
     /// Tells the cache that the kernel's page cache has the chunks in `range` now, except those that another
     /// part of the file may need.
-    fn release_delivered(&self, open_inode: &OpenInode<C>, range: &Range<u64>) {
+    fn release_delivered(&self, open_inode: &OpenInode, range: &Range<u64>) {
         let extents = extents_of(&open_inode.state.lock(), range).unwrap_or_default();
         let file_bytes = open_inode.committed_size();
         for (extent, used_end) in extents {
@@ -279,7 +280,7 @@ impl<C: Cluster> Reads<C> {
     }
 
     /// Returns a consistent view of `range`: its dirty parts and its extents, with no commit in between.
-    async fn view(&self, open_inode: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
+    async fn view(&self, open_inode: &OpenInode, range: Range<u64>) -> Result<RangeView, FsError> {
         {
             let state = open_inode.state.lock();
             if state.pending().held_append().is_none()
@@ -292,7 +293,7 @@ impl<C: Cluster> Reads<C> {
     }
 
     /// Like [`Self::view`], but queries the extents that are not cached.
-    async fn look_up_view(&self, open_inode: &OpenInode<C>, range: Range<u64>) -> Result<RangeView, FsError> {
+    async fn look_up_view(&self, open_inode: &OpenInode, range: Range<u64>) -> Result<RangeView, FsError> {
         let mut outdated = 0;
         let mut last_version = None;
         loop {
@@ -356,7 +357,7 @@ impl<C: Cluster> Reads<C> {
     /// version known, and only then caches the extents.
     pub(crate) async fn look_up_extents(
         &self,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         from: u64,
         extents_max: u32,
     ) -> Result<bool, FsError> {
@@ -371,7 +372,7 @@ impl<C: Cluster> Reads<C> {
     /// Like [`Self::look_up_extents`], for a reply that the caller has obtained.
     pub(crate) fn keep_extents(
         &self,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         from: u64,
         answer: Result<ExtentsPage, FsError>,
     ) -> Result<bool, FsError> {
@@ -423,7 +424,7 @@ impl<C: Cluster> Reads<C> {
 
     async fn assemble(
         &self,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         view: &RangeView,
         method: Method,
     ) -> Result<Bytes, FsError> {
@@ -449,7 +450,7 @@ impl<C: Cluster> Reads<C> {
     /// file.
     async fn read_chunk_span(
         &self,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         view: &RangeView,
         chunk_span: Range<u64>,
         method: Method,
@@ -525,7 +526,7 @@ impl<C: Cluster> Reads<C> {
     /// Returns the extents of `chunk_span`, unless that takes more than one query.
     async fn chunk_span_extents(
         &self,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         chunk_span: &Range<u64>,
     ) -> Result<Option<Vec<(Extent, u32)>>, FsError> {
         let cached = || extents_of(&open_inode.state.lock(), chunk_span);
@@ -539,11 +540,7 @@ impl<C: Cluster> Reads<C> {
         Ok(cached().ok())
     }
 
-    async fn gather(
-        &self,
-        open_inode: &OpenInode<C>,
-        extents: Vec<Extent>,
-    ) -> Result<Arc<Gathered>, FsError> {
+    async fn gather(&self, open_inode: &OpenInode, extents: Vec<Extent>) -> Result<Arc<Gathered>, FsError> {
         let get = |parts: Vec<ChunkPart>| async move { self.mount.cluster.get_parts(&parts).await };
         let may_read = |part| self.mount.cluster.may_read(part);
         self.mount
@@ -590,7 +587,7 @@ impl<C: Cluster> Reads<C> {
 
     /// Fetches the data of `range` into the cache, in the background. If a fetch fails, the read that needs
     /// the chunk retries it and reports any error.
-    fn read_ahead(self: &Arc<Self>, open_inode: &OpenInode<C>, range: Range<u64>) {
+    fn read_ahead(self: &Arc<Self>, open_inode: &OpenInode, range: Range<u64>) {
         let size = open_inode.committed_size();
         let range = range.start..range.end.min(size);
         if range.is_empty() {
@@ -621,7 +618,7 @@ impl<C: Cluster> Reads<C> {
     /// Fetches those `extents` of `chunk_span` that lie in `range`, or all of them if they are gathered.
     async fn fetch_chunk_span_ahead(
         &self,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         chunk_span: Range<u64>,
         mut extents: Vec<(Extent, u32)>,
         range: &Range<u64>,
@@ -655,7 +652,7 @@ impl<C: Cluster> Reads<C> {
     }
 
     /// Whether `extents` are better fetched as ranges than as whole chunks.
-    fn is_gathered(&self, open_inode: &OpenInode<C>, extents: &[(Extent, u32)]) -> bool {
+    fn is_gathered(&self, open_inode: &OpenInode, extents: &[(Extent, u32)]) -> bool {
         (!self.chunks_fit(open_inode) && is_scattered(extents)) || self.is_restricted(extents)
     }
 
@@ -671,7 +668,7 @@ impl<C: Cluster> Reads<C> {
     }
 
     /// Whether the file's chunks stay in the cache until a sequential reader has used most of their bytes.
-    fn chunks_fit(&self, open_inode: &OpenInode<C>) -> bool {
+    fn chunks_fit(&self, open_inode: &OpenInode) -> bool {
         let state = open_inode.state.lock();
         state
             .extents

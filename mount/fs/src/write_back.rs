@@ -69,7 +69,7 @@ use crate::mount::leased::Leased;
 use crate::state::buffer::Pack;
 use crate::state::queue::{Change, Entry};
 use crate::write::send::{Entries, Part, Requester};
-use crate::{Cluster, Durability, OpenInode};
+use crate::{Durability, OpenInode};
 
 /// More inode numbers are reserved when fewer than this are left. At the highest creation rate, they last for
 /// about 30 round trips.
@@ -99,9 +99,9 @@ struct Turn {
 }
 
 /// Receives recalls of write leases. The reference is weak, because [`WriteBack`] owns the cluster client.
-pub(crate) struct Holder<C: Cluster>(pub(crate) Weak<WriteBack<C>>, pub(crate) Durability);
+pub(crate) struct Holder(pub(crate) Weak<WriteBack>, pub(crate) Durability);
 
-impl<C: Cluster> WriteBackHolder for Holder<C> {
+impl WriteBackHolder for Holder {
     fn holds_all_changes(&self) -> bool {
         self.1 == Durability::Fsync
     }
@@ -137,9 +137,9 @@ impl<C: Cluster> WriteBackHolder for Holder<C> {
 
 /// Defers changes and commits them in order.
 #[derive(quorumfs_macros::ThreadSafe)]
-pub struct WriteBack<C: Cluster> {
-    mount: Arc<Mount<C>>,
-    recovery: RecoveryDirectory<C>,
+pub struct WriteBack {
+    mount: Arc<Mount>,
+    recovery: RecoveryDirectory,
     /// Held while entries are committed. It is taken before any commit lock.
     turn: tokio::sync::Mutex<Turn>,
     /// Where the conflicting data of direct commits is saved, and the tenure in which that began. Taken after
@@ -147,7 +147,7 @@ pub struct WriteBack<C: Cluster> {
     direct_recovery: tokio::sync::Mutex<(Option<Tenure>, Recovery)>,
     /// Those of the incident in `turn`.
     incident_rules: Arc<Mutex<IncidentRules>>,
-    saves: Saves<C>,
+    saves: Saves,
     is_stalled: AtomicBool,
     /// The number of rejected entries on which a later call may have relied.
     rejections: AtomicU64,
@@ -160,8 +160,8 @@ pub struct WriteBack<C: Cluster> {
     uploads: Uploads,
 }
 
-impl<C: Cluster> WriteBack<C> {
-    pub(crate) fn new(mount: Arc<Mount<C>>) -> Self {
+impl WriteBack {
+    pub(crate) fn new(mount: Arc<Mount>) -> Self {
         let turn = Turn::default();
         WriteBack {
             recovery: RecoveryDirectory::new(mount.clone()),
@@ -182,7 +182,7 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    pub(crate) fn recovery(&self) -> &RecoveryDirectory<C> {
+    pub(crate) fn recovery(&self) -> &RecoveryDirectory {
         &self.recovery
     }
 
@@ -196,20 +196,20 @@ impl<C: Cluster> WriteBack<C> {
     pub(crate) fn start_commits(
         self: &Arc<Self>,
         last: u64,
-    ) -> impl Future<Output = Result<(), FsError>> + use<C> {
+    ) -> impl Future<Output = Result<(), FsError>> + use<> {
         let write_back = Arc::clone(self);
         spawn_commit(async move { write_back.commit_through(last).await })
     }
 
     /// Commits all deferred changes in a task, retrying indefinitely. The future resolves when each is
     /// committed or rejected.
-    pub fn drain_queue(self: &Arc<Self>) -> impl Future<Output = ()> + Send + use<C> {
+    pub fn drain_queue(self: &Arc<Self>) -> impl Future<Output = ()> + Send + use<> {
         let last = self.expose(&mut self.mount.leases.lock().queue);
         self.drain_through(last)
     }
 
     /// Like [`WriteBack::drain_queue`], for the entries up to `last`.
-    fn drain_through(self: &Arc<Self>, last: Option<u64>) -> impl Future<Output = ()> + Send + use<C> {
+    fn drain_through(self: &Arc<Self>, last: Option<u64>) -> impl Future<Output = ()> + Send + use<> {
         let own = Arc::downgrade(self);
         let draining = last.map(|last| {
             spawn_commit(async move {
@@ -400,7 +400,7 @@ impl<C: Cluster> WriteBack<C> {
     /// `decided` is the number of the entry before them.
     async fn commit_entries(
         &self,
-        entries: &[Entry<OpenInode<C>>],
+        entries: &[Entry<OpenInode>],
         decided: u64,
         was_sent: bool,
         turn: &mut Turn,
@@ -437,10 +437,10 @@ impl<C: Cluster> WriteBack<C> {
 
     /// Sends as many of `entries` as fit into one command, and returns their count. The caller holds the
     /// commit lock of the first.
-    async fn commit_together(&self, entries: &[Entry<OpenInode<C>>], decided: u64) -> Result<usize, FsError> {
+    async fn commit_together(&self, entries: &[Entry<OpenInode>], decided: u64) -> Result<usize, FsError> {
         let mut changes = Vec::new();
         let mut locks = Vec::new();
-        let mut content: Vec<(&OpenInode<C>, Vec<Arc<Pack>>)> = Vec::new();
+        let mut content: Vec<(&OpenInode, Vec<Arc<Pack>>)> = Vec::new();
         let (mut count, mut chunks, mut inline_bytes) = (0, 0, 0);
         for entry in entries {
             match entry {
@@ -567,7 +567,7 @@ impl<C: Cluster> WriteBack<C> {
     /// lock.
     async fn commit_content(
         &self,
-        file: &OpenInode<C>,
+        file: &OpenInode,
         last: u64,
         number: u64,
         was_sent: bool,

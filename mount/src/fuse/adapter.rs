@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::panic::AssertUnwindSafe;
+use std::pin::{Pin, pin};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, Waker};
@@ -20,7 +21,7 @@ use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, scope};
 use quorumfs_runtime::Tasks;
 use quorumfs_runtime::attribution::attributed_to;
 
-use super::activity::ActivityRecorder;
+use super::activity::{ActivityRecorder, WatchedCall};
 use super::append_order::AppendOrder;
 use super::credentials::Credentials;
 use super::full_disks;
@@ -41,7 +42,7 @@ use crate::errno::errno;
 use crate::options::Access;
 use crate::statistics::{Statistics, Verb};
 use quorumfs_fs::interrupt::{Caller, Callers, InterruptedBy, run_interrupted};
-use quorumfs_fs::{AccessTime, Cluster, Filesystem, Opened, Pending};
+use quorumfs_fs::{AccessTime, Filesystem, Opened, PathStep, Pending};
 
 /// A reply that can carry an error. It sends EIO if it is dropped unused.
 pub trait Refuse: Send + 'static {
@@ -77,8 +78,8 @@ refuse!(
 );
 
 /// Serves the kernel's requests for one mount.
-pub struct FuseAdapter<C: Cluster> {
-    pub(super) filesystem: Arc<Filesystem<C>>,
+pub struct FuseAdapter {
+    pub(super) filesystem: Arc<Filesystem>,
     pub(super) view: View,
     runtime: tokio::runtime::Handle,
     pub(crate) statistics: Arc<Statistics>,
@@ -98,10 +99,10 @@ pub struct FuseAdapter<C: Cluster> {
 
 /// The filesystem that fuser owns. INIT needs only `access`, so the adapter can follow once the cluster has
 /// been reached.
-pub(super) struct AdapterSlot<C: Cluster> {
+pub(super) struct AdapterSlot {
     pub(super) access: Access,
     pub(super) capabilities: Capabilities,
-    pub(super) adapter: Arc<OnceLock<FuseAdapter<C>>>,
+    pub(super) adapter: Arc<OnceLock<FuseAdapter>>,
 }
 
 /// What only some kernels can do.
@@ -113,17 +114,17 @@ pub(super) struct Capabilities {
     pub(super) has_syncfs: bool,
 }
 
-impl<C: Cluster> std::ops::Deref for AdapterSlot<C> {
-    type Target = FuseAdapter<C>;
+impl std::ops::Deref for AdapterSlot {
+    type Target = FuseAdapter;
 
-    fn deref(&self) -> &FuseAdapter<C> {
+    fn deref(&self) -> &FuseAdapter {
         self.adapter.wait()
     }
 }
 
 /// The leases of the filesystem's session. The reference is weak because the filesystem refers back to the
 /// adapter.
-impl<C: Cluster> KernelLeases for Weak<Filesystem<C>> {
+impl KernelLeases for Weak<Filesystem> {
     fn on_attributes(&self, attributes: &Attributes) -> Duration {
         self.upgrade().map_or(Duration::ZERO, |filesystem| {
             filesystem.leases().lease_on(attributes)
@@ -138,13 +139,13 @@ impl<C: Cluster> KernelLeases for Weak<Filesystem<C>> {
 }
 
 /// Passes lease recalls on to the kernel's caches.
-struct KernelHolder<C: Cluster> {
-    filesystem: Weak<Filesystem<C>>,
+struct KernelHolder {
+    filesystem: Weak<Filesystem>,
     caches: Arc<KernelCaches>,
     kernel: Arc<Notifications>,
 }
 
-impl<C: Cluster> LeaseHolder for KernelHolder<C> {
+impl LeaseHolder for KernelHolder {
     fn recall(&self, _index: u64, recalled: &[ChangedInode]) -> BoxFuture<'static, Vec<InodeNumber>> {
         let filesystem = self.filesystem.upgrade();
         let content = filesystem.map(|filesystem| filesystem.pages().recall_content(recalled));
@@ -170,25 +171,25 @@ impl<C: Cluster> LeaseHolder for KernelHolder<C> {
 pub(super) type Call<'a, Reply> = (Verb, &'a Request, INodeNo, Reply);
 
 /// What the result of a request stands for.
-pub(super) enum Yield<C: Cluster, Value> {
+pub(super) enum Yield<Value> {
     /// Transferred data. The function returns the number of bytes, for the statistics.
     Data(fn(&Value) -> u64),
     /// A new handle. The kernel never learns of the handle of an interrupted request, so the function
     /// releases it.
-    Handle(fn(Arc<Filesystem<C>>, Value)),
+    Handle(fn(Arc<Filesystem>, Value)),
     Other,
 }
 
-impl<C: Cluster> FuseAdapter<C> {
+impl FuseAdapter {
     /// Creates an adapter that shows the root of `filesystem` as the root of the mount. The kernel may cache
     /// names and attributes while leases cover them, and for at least `cache`. The statistics include the
     /// failures of `tasks`.
     pub fn new(
-        filesystem: Arc<Filesystem<C>>,
+        filesystem: Arc<Filesystem>,
         cache: Duration,
         tasks: Arc<Tasks>,
         runtime: tokio::runtime::Handle,
-    ) -> FuseAdapter<C> {
+    ) -> FuseAdapter {
         let inodes = InodeMap::new(filesystem.root());
         let leases = Box::new(Arc::downgrade(&filesystem));
         let places = Arc::new(Places::new(filesystem.write_back().diverted().clone()));
@@ -296,7 +297,7 @@ impl<C: Cluster> FuseAdapter<C> {
     pub(super) fn serve<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
         &self,
         call: Call<'_, Reply>,
-        work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
+        work: impl FnOnce(Arc<Filesystem>) -> Work,
         respond: impl FnOnce(Reply, Value) + Send + 'static,
     ) {
         self.serve_yielding(call, Yield::Other, work, respond);
@@ -306,8 +307,8 @@ impl<C: Cluster> FuseAdapter<C> {
     pub(super) fn serve_yielding<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
         &self,
         call: Call<'_, Reply>,
-        yields: Yield<C, Value>,
-        work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
+        yields: Yield<Value>,
+        work: impl FnOnce(Arc<Filesystem>) -> Work,
         respond: impl FnOnce(Reply, Value) + Send + 'static,
     ) {
         self.serve_until((interrupted_by(call.0), 0), call, yields, work, respond);
@@ -319,83 +320,58 @@ impl<C: Cluster> FuseAdapter<C> {
         &self,
         (interrupted_by, process): (InterruptedBy, u32),
         (verb, request, inode, reply): Call<'_, Reply>,
-        yields: Yield<C, Value>,
-        work: impl FnOnce(Arc<Filesystem<C>>) -> Work,
+        yields: Yield<Value>,
+        work: impl FnOnce(Arc<Filesystem>) -> Work,
         respond: impl FnOnce(Reply, Value) + Send + 'static,
     ) {
         if self.filesystem.is_disconnected() {
             return reply.refuse(Errno::ENOTCONN);
         }
+        let caller = Caller {
+            request: request.request_id().0,
+            thread: request.pid(),
+            process,
+            interrupted_by,
+        };
+        let serving = self.begin_serving(verb, request, inode, caller);
+        let running = work(Arc::clone(&self.filesystem));
+        let confirming = self.confirm_admission(verb, inode, caller.thread);
+        let served = async move {
+            let running = pin!(running);
+            if let Some((reply, value)) = serving.finish(confirming, running, yields, reply).await {
+                respond(reply, value);
+            }
+        };
+        run(&self.runtime, Box::pin(served));
+    }
+
+    fn begin_serving(&self, verb: Verb, request: &Request, inode: INodeNo, caller: Caller) -> Serving {
         let began = Instant::now();
         let resolves_path = matches!(
             verb,
             Verb::Lookup | Verb::GetAttributes | Verb::GetXattr | Verb::ReadLink | Verb::Open
         );
-        let thread = request.pid();
-        let step = resolves_path.then(|| self.filesystem.begin_path_step());
-        let watched = self.activity.begin(verb, request, inode, began);
-        let waiting_since = self.filesystem.begin_request(thread, began);
-        let running = work(Arc::clone(&self.filesystem));
-        let filesystem = Arc::clone(&self.filesystem);
-        let callers = Arc::clone(&self.callers);
-        let statistics = Arc::clone(&self.statistics);
-        let caller = Caller {
-            request: request.request_id().0,
-            thread,
-            process,
-            interrupted_by,
-        };
-        let admission = (inode == INodeNo::ROOT && follows_permission_check(verb))
-            .then(|| self.view.root.admission(thread))
-            .flatten();
-        let confirming = admission.map(|shown| shown.confirm(Arc::clone(&filesystem)).boxed());
-        run(&self.runtime, async move {
-            let running = std::pin::pin!(running);
-            let mut running = std::pin::pin!(async {
-                if let Some(confirming) = confirming {
-                    confirming.await?;
-                }
-                running.await
-            });
-            let done = {
-                let serving = std::pin::pin!(callers.serve(caller, began, running.as_mut()));
-                match &watched {
-                    Some(call) => attributed_to(call.requests(), serving).await,
-                    None => serving.await,
-                }
-            };
-            filesystem.end_request(thread, step, waiting_since);
-            let ending = done.as_ref().map_or(Ending::Failed, Ending::of);
-            let bytes = match (&done, &yields) {
-                (Some(Ok(value)), Yield::Data(bytes_of)) => bytes_of(value),
-                _ => 0,
-            };
-            statistics.record(verb, ending, bytes, began.elapsed());
-            if let Some(call) = watched {
-                call.end(verb, bytes);
-            }
-            match done {
-                Some(Ok(_)) if filesystem.is_disconnected() => reply.refuse(Errno::ENOTCONN),
-                Some(Ok(value)) => respond(reply, value),
-                Some(Err(error)) => {
-                    reply.refuse(errno(error));
-                    // For an extended attribute, ENOSPC also means that the inode has too many.
-                    if error == FsError::NoSpace && !matches!(verb, Verb::SetXattr) {
-                        full_disks::explain(&filesystem);
-                    }
-                }
-                None => {
-                    reply.refuse(Errno::EINTR);
-                    // The caller is gone. A failed write is reported later, like any other write-back
-                    // failure.
-                    if let Ok(value) = run_interrupted(running).await
-                        && let Yield::Handle(close) = yields
-                    {
-                        close(filesystem, value);
-                    }
-                }
-            }
-        });
+        Serving {
+            verb,
+            caller,
+            began,
+            step: resolves_path.then(|| self.filesystem.begin_path_step()),
+            watched: self.activity.begin(verb, request, inode, began),
+            waiting_since: self.filesystem.begin_request(caller.thread, began),
+            filesystem: Arc::clone(&self.filesystem),
+            callers: Arc::clone(&self.callers),
+            statistics: Arc::clone(&self.statistics),
+        }
+    }
+
+    /// Returns the check that must precede the request, if the kernel has admitted `thread` to the root by
+    /// permissions that may be outdated.
+    fn confirm_admission(&self, verb: Verb, inode: INodeNo, thread: u32) -> Option<Confirming> {
+        if inode != INodeNo::ROOT || !follows_permission_check(verb) {
+            return None;
+        }
+        let shown = self.view.root.admission(thread)?;
+        Some(shown.confirm(Arc::clone(&self.filesystem)).boxed())
     }
 
     /// Returns the signals that interrupt a read or write through `handle` with these `flags`, and the
@@ -421,7 +397,7 @@ impl<C: Cluster> FuseAdapter<C> {
         inode: INodeNo,
         reply: ReplyWrite,
         data: &[u8],
-        work: impl FnOnce(Arc<Filesystem<C>>, Payload) -> Work + Send + 'static,
+        work: impl FnOnce(Arc<Filesystem>, Payload) -> Work + Send + 'static,
     ) {
         let payload = self.payloads.take(data);
         self.serve_until(
@@ -431,6 +407,81 @@ impl<C: Cluster> FuseAdapter<C> {
             move |fs| work(fs, payload),
             |reply, written: u32| reply.written(written),
         );
+    }
+}
+
+type Confirming = BoxFuture<'static, Result<(), FsError>>;
+
+/// A request whose work has not ended.
+struct Serving {
+    verb: Verb,
+    caller: Caller,
+    began: Instant,
+    step: Option<PathStep>,
+    watched: Option<WatchedCall>,
+    waiting_since: Instant,
+    filesystem: Arc<Filesystem>,
+    callers: Arc<Callers>,
+    statistics: Arc<Statistics>,
+}
+
+impl Serving {
+    /// Runs the work and records it. Returns its result, or `None` if the request has been refused.
+    ///
+    /// `running` has no type of its own, so that this is not compiled again for each kind of request.
+    async fn finish<Reply: Refuse, Value>(
+        self,
+        confirming: Option<Confirming>,
+        running: Pin<&mut (dyn Future<Output = Result<Value, FsError>> + Send)>,
+        yields: Yield<Value>,
+        reply: Reply,
+    ) -> Option<(Reply, Value)> {
+        let mut running = pin!(async {
+            if let Some(confirming) = confirming {
+                confirming.await?;
+            }
+            running.await
+        });
+        let done = {
+            let serving = pin!(self.callers.serve(self.caller, self.began, running.as_mut()));
+            match &self.watched {
+                Some(call) => attributed_to(call.requests(), serving).await,
+                None => serving.await,
+            }
+        };
+        self.filesystem
+            .end_request(self.caller.thread, self.step, self.waiting_since);
+        let ending = done.as_ref().map_or(Ending::Failed, Ending::of);
+        let bytes = match (&done, &yields) {
+            (Some(Ok(value)), Yield::Data(bytes_of)) => bytes_of(value),
+            _ => 0,
+        };
+        self.statistics
+            .record(self.verb, ending, bytes, self.began.elapsed());
+        if let Some(call) = self.watched {
+            call.end(self.verb, bytes);
+        }
+        match done {
+            Some(Ok(_)) if self.filesystem.is_disconnected() => reply.refuse(Errno::ENOTCONN),
+            Some(Ok(value)) => return Some((reply, value)),
+            Some(Err(error)) => {
+                reply.refuse(errno(error));
+                // For an extended attribute, ENOSPC also means that the inode has too many.
+                if error == FsError::NoSpace && !matches!(self.verb, Verb::SetXattr) {
+                    full_disks::explain(&self.filesystem);
+                }
+            }
+            None => {
+                reply.refuse(Errno::EINTR);
+                // The caller is gone. A failed write is reported later, like any other write-back failure.
+                if let Ok(value) = run_interrupted(running).await
+                    && let Yield::Handle(close) = yields
+                {
+                    close(self.filesystem, value);
+                }
+            }
+        }
+        None
     }
 }
 
@@ -462,7 +513,7 @@ fn follows_permission_check(verb: Verb) -> bool {
 }
 
 /// Releases a handle that never reached the kernel.
-pub(super) fn close<C: Cluster>(filesystem: Arc<Filesystem<C>>, opened: Opened) {
+pub(super) fn close(filesystem: Arc<Filesystem>, opened: Opened) {
     quorumfs_runtime::spawn(async move {
         // It was opened a moment ago, so the handle exists.
         let _ = filesystem.release(opened.handle).await;
@@ -475,8 +526,9 @@ pub(super) fn name_bytes(name: &OsStr) -> Bytes {
 }
 
 /// Polls `work` once on this thread; if it must wait, it continues on `runtime`. A panic ends only `work`.
-fn run(runtime: &tokio::runtime::Handle, work: impl Future<Output = ()> + Send + 'static) {
-    let mut work = Box::pin(work);
+///
+/// Not generic, so that tokio's task machinery is compiled once and not for each kind of request.
+fn run(runtime: &tokio::runtime::Handle, mut work: BoxFuture<'static, ()>) {
     let _inside = runtime.enter();
     // No wakeup can be lost here, because `spawn` polls the future again.
     let mut context = Context::from_waker(Waker::noop());
@@ -501,7 +553,7 @@ mod tests {
         use quorumfs_fs::WritePosition;
         use quorumfs_proto::command::Privileges;
 
-        type Mounted = &'static Arc<Filesystem<quorumfs_client::Client>>;
+        type Mounted = &'static Arc<Filesystem>;
         fn size<Work: Future>(_: impl FnOnce(Mounted) -> Work) -> usize {
             size_of::<Work>()
         }
@@ -526,19 +578,25 @@ mod tests {
         let done = Arc::new(AtomicUsize::new(0));
         let here = std::thread::current().id();
         let counter = Arc::clone(&done);
-        run(runtime.handle(), async move {
-            assert_eq!(std::thread::current().id(), here);
-            counter.fetch_add(1, Ordering::SeqCst);
-        });
+        run(
+            runtime.handle(),
+            Box::pin(async move {
+                assert_eq!(std::thread::current().id(), here);
+                counter.fetch_add(1, Ordering::SeqCst);
+            }),
+        );
         assert_eq!(done.load(Ordering::SeqCst), 1);
 
         let (sender, receiver) = tokio::sync::oneshot::channel();
         let (finished, finish) = std::sync::mpsc::channel();
-        run(runtime.handle(), async move {
-            let value: u32 = receiver.await.unwrap();
-            tokio::time::sleep(Duration::from_millis(1)).await;
-            finished.send((value, std::thread::current().id())).unwrap();
-        });
+        run(
+            runtime.handle(),
+            Box::pin(async move {
+                let value: u32 = receiver.await.unwrap();
+                tokio::time::sleep(Duration::from_millis(1)).await;
+                finished.send((value, std::thread::current().id())).unwrap();
+            }),
+        );
         sender.send(7).unwrap();
         let (value, thread) = finish.recv_timeout(HANG).unwrap();
         assert_eq!(value, 7);
@@ -556,17 +614,23 @@ mod tests {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let dropped = Arc::new(AtomicUsize::new(0));
         let reply = Reply(Arc::clone(&dropped));
-        run(runtime.handle(), async move {
-            let _reply = reply;
-            panic!("on purpose, at once");
-        });
+        run(
+            runtime.handle(),
+            Box::pin(async move {
+                let _reply = reply;
+                panic!("on purpose, at once");
+            }),
+        );
         assert_eq!(dropped.load(Ordering::SeqCst), 1);
         let reply = Reply(Arc::clone(&dropped));
-        run(runtime.handle(), async move {
-            let _reply = reply;
-            tokio::task::yield_now().await;
-            panic!("on purpose, later");
-        });
+        run(
+            runtime.handle(),
+            Box::pin(async move {
+                let _reply = reply;
+                tokio::task::yield_now().await;
+                panic!("on purpose, later");
+            }),
+        );
         let start = std::time::Instant::now();
         while dropped.load(Ordering::SeqCst) < 2 {
             assert!(start.elapsed() < HANG, "the reply was never dropped");

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorumfs_fs::{Cluster, Filesystem};
+use quorumfs_client::ClusterExt as _;
+use quorumfs_fs::Filesystem;
 use quorumfs_proto::Query;
 
 /// Minimum time between two explanations.
@@ -14,7 +15,7 @@ const INTERVAL: Duration = Duration::from_mins(1);
 const COUNTING_TIME: Duration = Duration::from_secs(2);
 
 /// Logs that the disks are full, unless that was done recently. A process serves one mount.
-pub(super) fn explain<C: Cluster>(filesystem: &Arc<Filesystem<C>>) {
+pub(super) fn explain(filesystem: &Arc<Filesystem>) {
     static EXPLAINED_AT: Mutex<Option<Instant>> = Mutex::new(None);
     let mut explained_at = EXPLAINED_AT.lock();
     if explained_at.is_some_and(|at| at.elapsed() < INTERVAL) {

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
-use quorumfs_fs::{Cluster, Filesystem, FreeSpace};
+use quorumfs_fs::{Filesystem, FreeSpace};
 use quorumfs_proto::{AclKind, Attributes, FsError, XattrName};
 
 /// The interval at which a waiting query checks for silence. It thus gets this time even if the cluster has
@@ -58,7 +58,7 @@ impl Permissions {
     }
 
     /// Waits for the cluster, and fails with [`FsError::Stale`] if the root has other permissions.
-    pub(super) async fn confirm<C: Cluster>(self, fs: Arc<Filesystem<C>>) -> Result<(), FsError> {
+    pub(super) async fn confirm(self, fs: Arc<Filesystem>) -> Result<(), FsError> {
         let attributes = fs.attributes(fs.root(), None).await?;
         let acl = xattr_of_root(&fs, &AclKind::Access.name()).await?;
         (Permissions::new(&attributes, acl) == self)
@@ -99,7 +99,7 @@ impl Default for KnownRoot {
 
 impl KnownRoot {
     /// Queries everything once, because the cluster may be gone before any application has asked.
-    pub(super) async fn learn<C: Cluster>(&self, fs: &Filesystem<C>) -> Result<(), FsError> {
+    pub(super) async fn learn(&self, fs: &Filesystem) -> Result<(), FsError> {
         let (attributes, space) =
             futures::try_join!(fs.attributes(fs.root(), None), fs.free_space(fs.root()))?;
         let xattrs = match attributes.xattr_count {
@@ -113,9 +113,9 @@ impl KnownRoot {
         Ok(())
     }
 
-    pub(super) async fn attributes<C: Cluster>(
+    pub(super) async fn attributes(
         &self,
-        fs: &Filesystem<C>,
+        fs: &Filesystem,
         thread: u32,
     ) -> Result<Answer<Attributes>, FsError> {
         let began = Instant::now();
@@ -152,11 +152,7 @@ impl KnownRoot {
         })
     }
 
-    pub(super) async fn space<C: Cluster>(
-        &self,
-        fs: &Filesystem<C>,
-        thread: u32,
-    ) -> Result<FreeSpace, FsError> {
+    pub(super) async fn space(&self, fs: &Filesystem, thread: u32) -> Result<FreeSpace, FsError> {
         let query = fs.free_space(fs.root());
         let space = self
             .unless_silent(fs, thread, query, |state| state.space)
@@ -171,9 +167,9 @@ impl KnownRoot {
         AclKind::of(name).is_some() || name.as_bytes().starts_with(b"security.")
     }
 
-    pub(super) async fn xattr<C: Cluster>(
+    pub(super) async fn xattr(
         &self,
-        fs: &Filesystem<C>,
+        fs: &Filesystem,
         thread: u32,
         name: XattrName,
     ) -> Result<Bytes, FsError> {
@@ -188,11 +184,7 @@ impl KnownRoot {
         value.ok_or(FsError::NoAttribute)
     }
 
-    pub(super) async fn xattr_names<C: Cluster>(
-        &self,
-        fs: &Filesystem<C>,
-        thread: u32,
-    ) -> Result<Vec<XattrName>, FsError> {
+    pub(super) async fn xattr_names(&self, fs: &Filesystem, thread: u32) -> Result<Vec<XattrName>, FsError> {
         let known = |state: &State| Some(state.xattrs.keys().cloned().collect());
         Ok(self
             .unless_silent(fs, thread, fs.list_xattrs(fs.root()), known)
@@ -201,9 +193,9 @@ impl KnownRoot {
     }
 
     /// Runs `query`, which must be safe to drop, until the cluster is silent and a value is `known`.
-    async fn unless_silent<C: Cluster, T>(
+    async fn unless_silent<T>(
         &self,
-        fs: &Filesystem<C>,
+        fs: &Filesystem,
         thread: u32,
         query: impl Future<Output = Result<T, FsError>>,
         known: impl FnOnce(&State) -> Option<T>,
@@ -266,7 +258,7 @@ impl KnownRoot {
 }
 
 /// Returns the value of the root's extended attribute `name`, if it has one.
-async fn xattr_of_root<C: Cluster>(fs: &Filesystem<C>, name: &XattrName) -> Result<Option<Bytes>, FsError> {
+async fn xattr_of_root(fs: &Filesystem, name: &XattrName) -> Result<Option<Bytes>, FsError> {
     match fs.get_xattr(fs.root(), name.as_bytes()).await {
         Err(FsError::NoAttribute) => Ok(None),
         value => value.map(Some),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use fuser::{FileHandle, INodeNo, LockOwner as KernelOwner, LockType, ReplyEmpty, ReplyLock, Request};
-use quorumfs_fs::{Cluster, WantedLock};
+use quorumfs_fs::WantedLock;
 use quorumfs_proto::FsError;
 use quorumfs_proto::lock::{Lock, LockMode, LockOwner, LockRange};
 
@@ -73,7 +73,7 @@ impl LockArguments {
     }
 }
 
-impl<C: Cluster> FuseAdapter<C> {
+impl FuseAdapter {
     pub(super) fn set_lock(
         &self,
         request: &Request,

@@ -3,7 +3,7 @@
 //! Invariant: attributes in a snapshot are never altered, so that backups preserve them. Today's permissions
 //! are therefore checked when a file or directory is opened, and when a link or an attribute is read.
 
-use quorumfs_fs::{Cluster, Filesystem};
+use quorumfs_fs::Filesystem;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Name};
 
 use super::credentials::Credentials;
@@ -19,7 +19,7 @@ pub struct Visit {
 
 impl Visit {
     /// Fails unless the visitor has the `wanted` permissions today too.
-    pub async fn require<C: Cluster>(self, fs: &Filesystem<C>, wanted: u16) -> Result<(), FsError> {
+    pub async fn require(self, fs: &Filesystem, wanted: u16) -> Result<(), FsError> {
         let visitor = self.visitor;
         if is_privileged(visitor) {
             return Ok(());
@@ -36,8 +36,8 @@ impl Visit {
 }
 
 /// Fails unless `visitor` may enter `top`, which is an entry of a `.snapshots` directory.
-pub async fn require_entrance<C: Cluster>(
-    fs: &Filesystem<C>,
+pub async fn require_entrance(
+    fs: &Filesystem,
     visitor: Credentials,
     top: &Attributes,
 ) -> Result<(), FsError> {
@@ -55,7 +55,7 @@ fn is_privileged(visitor: Credentials) -> bool {
     visitor.is_root() || visitor.may_search_everywhere()
 }
 
-fn require_person<C: Cluster>(fs: &Filesystem<C>, visitor: Credentials) -> Result<(), FsError> {
+fn require_person(fs: &Filesystem, visitor: Credentials) -> Result<(), FsError> {
     let is_admitted = visitor.local_uid().is_none_or(|uid| fs.snapshots().admits(uid));
     is_admitted.then_some(()).ok_or(FsError::AccessDenied)
 }

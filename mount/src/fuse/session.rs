@@ -16,19 +16,18 @@ use super::notifications::Notifications;
 use super::size_probe::SizeProbe;
 use super::waiting;
 use crate::options::Access;
-use quorumfs_fs::Cluster;
 
 /// The threads only decode and copy, so a few are enough to keep up with the kernel.
 const THREADS_MAX: usize = 8;
 
 /// A negotiated connection to the kernel that is not served yet.
-pub struct KernelSession<C: Cluster> {
-    session: Session<AdapterSlot<C>>,
-    adapter: Arc<OnceLock<FuseAdapter<C>>>,
+pub struct KernelSession {
+    session: Session<AdapterSlot>,
+    adapter: Arc<OnceLock<FuseAdapter>>,
     device: OwnedFd,
 }
 
-impl<C: Cluster> KernelSession<C> {
+impl KernelSession {
     /// Replies to the INIT request in `device`.
     pub fn open(device: OwnedFd, access: Access) -> io::Result<Self> {
         let acl = match access {
@@ -70,7 +69,7 @@ impl<C: Cluster> KernelSession<C> {
     /// error unless that was an unmount. If this function fails, nothing serves the mount.
     pub fn serve(
         self,
-        adapter: FuseAdapter<C>,
+        adapter: FuseAdapter,
         mount_point: PathBuf,
         connection: u32,
     ) -> io::Result<oneshot::Receiver<io::Result<()>>> {

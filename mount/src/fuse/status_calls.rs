@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use fuser::{Errno, INodeNo, ReplyStatfs, Request};
-use quorumfs_fs::{Cluster, Reader};
+use quorumfs_fs::Reader;
 use quorumfs_proto::{Attributes, FsError};
 
 use super::adapter::{FuseAdapter, Refuse};
@@ -21,7 +21,7 @@ use crate::statistics::Verb;
 /// The time for which umount(8) waits for each of its calls.
 const UMOUNT_WAIT: Duration = Duration::from_secs(1);
 
-impl<C: Cluster> FuseAdapter<C> {
+impl FuseAdapter {
     /// Serves stat(2) and statx(2).
     pub(super) fn get_attributes<Reply: Refuse>(
         &self,

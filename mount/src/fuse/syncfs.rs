@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use fuser::Request;
 use quorumfs_fs::interrupt::interruptible;
-use quorumfs_fs::{Cluster, Filesystem, Safety};
+use quorumfs_fs::{Filesystem, Safety};
 use quorumfs_proto::FsError;
 use quorumfs_runtime::{blocking, processes};
 
@@ -62,7 +62,7 @@ pub(super) struct Candidate {
     is_nonblocking: bool,
 }
 
-impl<C: Cluster> AdapterSlot<C> {
+impl AdapterSlot {
     pub(super) fn syncfs_candidate(
         &self,
         request: &Request,
@@ -86,7 +86,7 @@ impl Candidate {
     }
 
     /// Commits or saves all changes if the caller is about to call syncfs(2).
-    pub(super) async fn serve<C: Cluster>(self, fs: &Arc<Filesystem<C>>) -> Result<(), FsError> {
+    pub(super) async fn serve(self, fs: &Arc<Filesystem>) -> Result<(), FsError> {
         if fs.write_back().safety() == Safety::InMemory
             && let Some(limit) = self.commit_time_max().await
         {

@@ -39,7 +39,7 @@ use super::{FuseAdapter, KernelSession};
 use crate::mountpoint::{MountPoint, Mounted, Unmounting, Urgency};
 use crate::options::{Access, Stacking};
 use quorumfs_fs::{Durability, Filesystem, FsOptions};
-use quorumfs_memory::{Connection, MemoryCluster};
+use quorumfs_memory::MemoryCluster;
 
 /// The mount is torn down after this time, because a test that hangs in its own mount cannot be killed. This
 /// is enough for thousands of calls on a slow machine, and less than nextest's timeout of 300 s.
@@ -48,7 +48,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(240);
 pub(crate) struct TestMount {
     directory: tempfile::TempDir,
     pub(crate) mounted: Mounted,
-    pub(crate) filesystem: Arc<Filesystem<Connection>>,
+    pub(crate) filesystem: Arc<Filesystem>,
     pub(crate) runtime: tokio::runtime::Runtime,
     /// Resolves when fuser's threads have ended; a test may take it.
     pub(crate) ended: Option<tokio::sync::oneshot::Receiver<io::Result<()>>>,

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
+use quorumfs_client::ClusterExt as _;
 use quorumfs_client::{Client, ClientOptions, ConnectError, DiskCache};
-use quorumfs_fs::{AtRisk, Cluster as _, Durability, Filesystem, FsOptions, Saving, Synchronous};
+use quorumfs_fs::{AtRisk, Cluster, Durability, Filesystem, FsOptions, Saving, Synchronous};
 use quorumfs_proto::command::AttributeChanges;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
@@ -21,8 +22,8 @@ const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A filesystem that is ready to be served.
 pub(super) struct Connected {
-    pub(super) filesystem: Arc<Filesystem<Client>>,
-    pub(super) adapter: FuseAdapter<Client>,
+    pub(super) filesystem: Arc<Filesystem>,
+    pub(super) adapter: FuseAdapter,
     /// Whether the token permits only reading.
     pub(super) is_read_only: bool,
 }
@@ -85,7 +86,7 @@ pub(super) async fn connect(
 /// Runs a step of the startup, but fails if the cluster is silent for the mount timeout. Without the option
 /// `timeout`, the step's calls would wait forever.
 pub(super) async fn unless_silent<T>(
-    client: &Client,
+    client: &dyn Cluster,
     request: &MountRequest,
     step: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
@@ -197,7 +198,7 @@ async fn build(
 
 /// Gives the root directory to this user if it is empty and owned by root. Otherwise only root could use a
 /// new filesystem. This grants nothing new: the cluster trusts every mount to check permissions itself.
-pub(super) async fn claim_root(fs: &Arc<Filesystem<Client>>) -> Result<(), FsError> {
+pub(super) async fn claim_root(fs: &Arc<Filesystem>) -> Result<(), FsError> {
     let root = InodeNumber::ROOT;
     if fs.attributes(root, None).await?.uid == 0
         && fs.directories().list_directory(root, 0).await?.entries.is_empty()
@@ -213,7 +214,7 @@ pub(super) async fn claim_root(fs: &Arc<Filesystem<Client>>) -> Result<(), FsErr
 }
 
 /// Lets `filesystem` notice when this process was stopped, while applications may have gone on making calls.
-fn start_heartbeat(filesystem: &Arc<Filesystem<Client>>, tasks: &Arc<Tasks>) {
+fn start_heartbeat(filesystem: &Arc<Filesystem>, tasks: &Arc<Tasks>) {
     tasks
         .worker("heartbeat", &Arc::downgrade(filesystem))
         .now_and_every(Duration::from_secs(1))

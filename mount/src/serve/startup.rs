@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures::TryFutureExt as _;
 use nix::mount::MsFlags;
-use quorumfs_client::{Client, ClientOptions};
+use quorumfs_client::ClientOptions;
 use quorumfs_fs::AccessTime;
 use quorumfs_runtime::saved_queues;
 use tokio::sync::mpsc;
@@ -54,7 +54,7 @@ pub(super) async fn start(
     guard: &Guard,
     readiness: &mut Readiness,
     stop: &mut mpsc::Receiver<()>,
-) -> anyhow::Result<Option<Service<Client>>> {
+) -> anyhow::Result<Option<Service>> {
     let contact = tokio::select! {
         biased;
         contact = contact.complete(request) => contact?,
@@ -118,7 +118,7 @@ impl Startup<'_> {
         &mut self,
         contact: Contact,
         waits: mpsc::UnboundedSender<String>,
-    ) -> anyhow::Result<Service<Client>> {
+    ) -> anyhow::Result<Service> {
         let request = self.request;
         let mount_point = self.mount_point;
         let is_permanent = request.mount_timeout == NO_TIMEOUT;
@@ -213,7 +213,7 @@ impl Startup<'_> {
     }
 
     /// Mounts. From here on, accesses to the directory wait for this process.
-    fn mount(&mut self, flags: MsFlags) -> anyhow::Result<(Mounted, KernelSession<Client>)> {
+    fn mount(&mut self, flags: MsFlags) -> anyhow::Result<(Mounted, KernelSession)> {
         let default = if nix::unistd::geteuid().is_root() {
             Access::Everyone
         } else {
@@ -236,8 +236,8 @@ impl Startup<'_> {
         &self,
         connected: Connected,
         mounted: Mounted,
-        session: KernelSession<Client>,
-    ) -> anyhow::Result<Service<Client>> {
+        session: KernelSession,
+    ) -> anyhow::Result<Service> {
         let flags = self.flags(&connected);
         let access_time = Arc::clone(&connected.adapter.access_time);
         if flags.intersects(MsFlags::MS_RDONLY | MsFlags::MS_NOATIME) {

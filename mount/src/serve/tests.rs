@@ -6,12 +6,12 @@ use std::io::Write;
 use std::pin::pin;
 
 use crate::fuse::tests::{TestMount, mount};
-use quorumfs_memory::{Connection, MemoryCluster};
+use quorumfs_memory::MemoryCluster;
 
 /// A mount that has not ended by then never will.
 const HANG: Duration = Duration::from_secs(60);
 
-fn service(mount: &mut TestMount) -> Service<Connection> {
+fn service(mount: &mut TestMount) -> Service {
     Service {
         filesystem: Arc::clone(&mount.filesystem),
         mounted: mount.mounted.clone(),

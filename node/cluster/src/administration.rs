@@ -41,6 +41,7 @@ pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// # Errors
 /// The leader's refusal, or [`AdminError::Unavailable`], after which the request may still take effect. Never
 /// [`AdminError::NotLeader`].
+#[quorumfs_macros::compiled_once]
 pub async fn ask_leader(context: &Context, request: AdminRequest, patience: Duration) -> AdminResult {
     let attempts = Box::pin(repeat_until_decided(context, &request, patience));
     let result = tokio::time::timeout(REQUEST_TIMEOUT, attempts).await;
@@ -138,6 +139,7 @@ async fn is_replaced(
 }
 
 /// Sends `request` once to `member`. The outer error means that no decision has arrived.
+#[quorumfs_macros::compiled_once]
 pub async fn send(context: &Context, member: &Member, request: &AdminRequest) -> Result<AdminResult, Status> {
     let peer = context.transport.member(member, Purpose::Control);
     let mut peer = peer.map_err(|error| Status::unavailable(error.to_string()))?;

@@ -105,6 +105,7 @@ impl CommandClock {
     }
 
     /// Returns the timestamp for a command. Waits for the first comparison, but at most a second.
+    #[quorumfs_macros::compiled_once]
     pub async fn stamp(&self) -> Timestamp {
         if !self.is_compared() {
             let _ = tokio::time::timeout(FIRST_COMPARISON_WAIT, self.compared.wait()).await;

@@ -265,6 +265,7 @@ impl HealthMonitor {
     }
 
     /// Handles a probe from another node.
+    #[quorumfs_macros::compiled_once]
     pub async fn answer(&self, request: wire::ProbeRequest) -> wire::ProbeResponse {
         let from = node_from_wire(request.from.as_ref());
         if let Some(from) = from

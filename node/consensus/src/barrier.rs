@@ -58,6 +58,7 @@ impl Barrier {
     ///
     /// # Errors
     /// [`ProposeError`] if the round fails or the node shuts down.
+    #[quorumfs_macros::compiled_once]
     pub async fn wait(&self) -> Result<(), ProposeError> {
         let (sender, answer) = oneshot::channel();
         match self.waiting.lock().as_mut() {

@@ -105,6 +105,7 @@ impl Consensus {
 
     /// Whether `node` is certainly not a member. Only a leader with a quorum can tell: any other node may
     /// have missed its addition, and a removal that is not committed may yet be undone.
+    #[quorumfs_macros::compiled_once]
     pub async fn confirms_removal(&self, node: NodeId) -> bool {
         let is_removed = || {
             let metrics = self.0.watched.borrow_watched();

@@ -116,6 +116,7 @@ impl FatalSignal {
     }
 
     /// Waits until the signal is raised.
+    #[quorumfs_macros::compiled_once]
     pub async fn wait(&self) -> FatalError {
         let mut receiver = self.0.subscribe();
         loop {

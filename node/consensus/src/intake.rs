@@ -139,6 +139,7 @@ impl Stream {
     }
 
     /// Waits until `request`, whose size is `bytes`, is admitted. Returns false if the response side is gone.
+    #[quorumfs_macros::compiled_once]
     pub async fn admit(&self, request: &AppendEntriesRequest<TypeConfig>, bytes: u64) -> bool {
         let bytes = if request.entries.is_empty() { 0 } else { bytes };
         loop {

@@ -363,6 +363,7 @@ impl Consensus {
     ///
     /// # Errors
     /// [`ProposeError`].
+    #[quorumfs_macros::compiled_once]
     pub async fn propose(&self, command: LogCommand) -> Result<ApplyResult, ProposeError> {
         self.propose_if(command, false, || true).await
     }
@@ -429,6 +430,7 @@ impl Consensus {
     ///
     /// # Errors
     /// [`ProposeError`].
+    #[quorumfs_macros::compiled_once]
     pub async fn barrier(&self) -> Result<(), ProposeError> {
         if !self.is_leader() {
             return Err(ProposeError::NotLeader {

@@ -14,6 +14,7 @@ use super::{Consensus, named_leader};
 impl Consensus {
     /// Adds a node that gets the log but does not vote. Returns when the node is a learner, not when it has
     /// caught up.
+    #[quorumfs_macros::compiled_once]
     pub async fn add_learner(&self, member: Member) -> Result<(), ProposeError> {
         let added = self
             .0
@@ -24,6 +25,7 @@ impl Consensus {
 
     /// Makes exactly these nodes the voters, by a joint change. Each must be a learner or voter. The former
     /// voters become learners, except those whose slot has a new incarnation.
+    #[quorumfs_macros::compiled_once]
     pub async fn change_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), ProposeError> {
         let voters: BTreeSet<VoterId> = voters.into_iter().map(VoterId).collect();
         // openraft would skip the joint configuration if the old and new majorities always overlap. That
@@ -72,6 +74,7 @@ impl Consensus {
 
     /// Completes an interrupted change of the voters, if there is one. A change takes two log entries, and a
     /// leader that fails between them leaves the cluster in the joint configuration.
+    #[quorumfs_macros::compiled_once]
     pub async fn finish_change(&self) -> Result<(), ProposeError> {
         let sets = self.voter_sets();
         if sets.are_changing() {
@@ -83,11 +86,13 @@ impl Consensus {
 
     /// Waits until every command that was admitted before the call has been applied or has failed. New
     /// commands wait meanwhile.
+    #[quorumfs_macros::compiled_once]
     pub async fn drain_proposals(&self) {
         drop(self.0.admission.acquire_many(self.0.admission_units).await);
     }
 
     /// Records new addresses for these members.
+    #[quorumfs_macros::compiled_once]
     pub async fn set_addresses(&self, members: Vec<Member>) -> Result<(), ProposeError> {
         // openraft warns against `SetNodes` because a different node may be at the new address. It is safe
         // here: each message names its receiver, and other nodes reject it.
@@ -96,6 +101,7 @@ impl Consensus {
     }
 
     /// Removes these learners.
+    #[quorumfs_macros::compiled_once]
     pub async fn remove_learners(&self, learners: BTreeSet<NodeId>) -> Result<(), ProposeError> {
         let learners = learners.into_iter().map(VoterId).collect();
         self.change_members(ChangeMembers::RemoveNodes(learners)).await

@@ -57,6 +57,7 @@ impl Consensus {
 
     /// Waits briefly until `voter` is current enough to take over from this leader, and returns whether it
     /// is.
+    #[quorumfs_macros::compiled_once]
     pub async fn wait_until_current(&self, voter: NodeId) -> bool {
         let began = Instant::now();
         while self.is_leader() && began.elapsed() < CATCH_UP_TIMEOUT {

@@ -38,6 +38,7 @@ impl Consensus {
     ///
     /// # Errors
     /// [`ConsensusError::Transfer`] if it cannot lead.
+    #[quorumfs_macros::compiled_once]
     pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), ConsensusError> {
         self.transfer_to_any([to]).await.map(drop)
     }
@@ -77,6 +78,7 @@ impl Consensus {
 
     /// Transfers leadership to another voter before this node shuts down, so that no caller waits for an
     /// election. If a voter can take over, waits up to [`RESIGN_TIMEOUT`] for another node to lead.
+    #[quorumfs_macros::compiled_once]
     pub async fn resign(&self) {
         if !self.claims_to_lead() {
             return;
@@ -162,6 +164,7 @@ impl Consensus {
     ///
     /// # Errors
     /// The reason why there is no such quorum.
+    #[quorumfs_macros::compiled_once]
     pub async fn quorum_without(&self, node: NodeId) -> Result<(), String> {
         if let Some(trouble) = self.trouble() {
             return Err(format!("the leader cannot check this: {trouble}"));

@@ -112,6 +112,7 @@ impl Transport {
     }
 
     /// Fails unless `node`, which `peer` leads to, runs a supported release.
+    #[quorumfs_macros::compiled_once]
     pub async fn require_supported(&self, node: NodeId, mut peer: Peer) -> Result<(), tonic::Status> {
         let hello = async { Box::pin(peer.hello(quorumfs_wire::HelloRequest::default())).await };
         self.releases.require_supported(node, hello).await

@@ -99,6 +99,7 @@ impl Fault {
     }
 
     /// Waits for the first failure.
+    #[quorumfs_macros::compiled_once]
     pub async fn failure(&self) -> Stopped {
         self.first.wait().await.clone()
     }

@@ -58,6 +58,7 @@ impl IoThread {
     }
 
     /// Writes `chunk`. It is durable when the call returns.
+    #[quorumfs_macros::compiled_once]
     pub async fn put(&self, chunk: Chunk) -> Result<(), ContentError> {
         let admission = Arc::clone(&self.admission)
             .acquire_many_owned(chunk.length())

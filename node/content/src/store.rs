@@ -306,6 +306,7 @@ impl ContentStore {
 
     /// Writes `chunk`; it is on disk when this returns. Does nothing if it is on disk already. Waits while
     /// the queue of chunks is full. Dropping the future does not cancel the write.
+    #[quorumfs_macros::compiled_once]
     pub async fn put(&self, chunk: Chunk) -> Result<(), ContentError> {
         if self.index.holds_durably(chunk.id()) {
             return Ok(self.writer.fault.check()?);

@@ -9,6 +9,7 @@ use quorumfs_node_shared::filesystem_id::filesystem_id;
 use quorumfs_node_shared::node::Node;
 
 /// Returns the facts for a backup of the directory `top`, once this node has applied all that is committed.
+#[quorumfs_macros::compiled_once]
 pub async fn backup_facts(node: &Node, top: InodeNumber) -> Option<BackupFacts> {
     let context = &node.parts()?.context;
     context.catch_up().await.ok()?;

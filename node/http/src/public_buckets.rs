@@ -31,6 +31,7 @@ pub fn public_buckets(view: &View) -> Vec<(Vec<Name>, StatusPublicBucket)> {
 
 /// Like [`public_buckets`], once this node has applied all that is committed. Returns `None` if it cannot
 /// confirm that.
+#[quorumfs_macros::compiled_once]
 pub async fn current_public_buckets(node: &Node) -> Option<Vec<(Vec<Name>, StatusPublicBucket)>> {
     let parts = node.parts()?;
     parts.context.catch_up().await.ok()?;

@@ -10,6 +10,7 @@ use crate::calls::LeaderCalls;
 use crate::mounts::{Decision, commit};
 
 /// Commits `change`. The caller has initialized the lease table for this term.
+#[quorumfs_macros::compiled_once]
 pub async fn change_job(leader: &LeaderCalls, id: TokenId, mut change: JobChange) -> Decision {
     // The directory of a new job, and the snapshot of a run, must include what mounts have deferred.
     if matches!(change, JobChange::Add(_) | JobChange::Begin { .. })

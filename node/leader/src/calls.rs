@@ -83,6 +83,7 @@ impl LeaderCalls {
     ///
     /// # Errors
     /// [`Refusal`] if this node cannot be confirmed as leader.
+    #[quorumfs_macros::compiled_once]
     pub async fn enter_term(&self) -> Result<(), Refusal> {
         let term = self.context.consensus.term();
         if self.leases.has_entered(term) {
@@ -124,6 +125,7 @@ impl LeaderCalls {
     /// # Errors
     /// [`Refusal`] if the metadata cannot be read.
     #[instrument(target = "requests", level = "debug", name = "request", skip_all, fields(id = %mutation.request))]
+    #[quorumfs_macros::compiled_once]
     pub async fn mutate(
         &self,
         mut mutation: Mutation,
@@ -406,6 +408,7 @@ impl LeaderCalls {
     ///
     /// # Errors
     /// [`Refusal`] if this node cannot be confirmed as leader.
+    #[quorumfs_macros::compiled_once]
     pub async fn query(
         &self,
         session: SessionId,

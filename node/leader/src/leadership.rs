@@ -193,6 +193,7 @@ impl Leadership {
     ///
     /// # Errors
     /// [`ChangeError`] if no transfer was started.
+    #[quorumfs_macros::compiled_once]
     pub async fn transfer(self: Arc<Self>, slot: Option<u16>) -> Result<Transfer, ChangeError> {
         // If the caller disconnects, the new leader must still learn that it was chosen.
         ToEnd::new(self.transfer_on_request(slot)).await

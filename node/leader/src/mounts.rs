@@ -37,6 +37,7 @@ pub const STOP_GRACE: [Duration; 2] = [Duration::from_secs(6), Duration::from_se
 pub type Decision = Result<Result<(), FsError>, Refusal>;
 
 /// Creates an API token or a mount token. The root of the latter is replaced by the inode of its directory.
+#[quorumfs_macros::compiled_once]
 pub async fn create_credential(
     leader: Arc<LeaderCalls>,
     id: TokenId,
@@ -71,6 +72,7 @@ pub async fn create_credential(
 }
 
 /// Like [`create_credential`], for a mount token in the entry of 0.6.0.
+#[quorumfs_macros::compiled_once]
 pub async fn create_token(leader: Arc<LeaderCalls>, id: TokenId, token: MountToken) -> Decision {
     let cluster_key = ClusterKey(rand::random());
     commit_with_root(leader, id, token, move |token| LogBody::CreateMountToken {
@@ -130,11 +132,13 @@ fn commit_with_root(
 }
 
 /// Removes a token. The session tracker then ends its sessions.
+#[quorumfs_macros::compiled_once]
 pub async fn revoke_token(leader: &LeaderCalls, id: TokenId) -> Decision {
     commit_revocation(leader, LogBody::RemoveMountToken { id }).await
 }
 
 /// Replaces the users and groups, which may remove mount tokens.
+#[quorumfs_macros::compiled_once]
 pub async fn change_people(leader: &LeaderCalls, next: People) -> Decision {
     let view = leader.context.view();
     let revokes = (view.people().ending_with(&next)).any(|id| view.mount_token(id).is_some());
@@ -157,6 +161,7 @@ async fn commit_revocation(leader: &LeaderCalls, body: LogBody) -> Decision {
 
 /// Ends the session of a mount, as if it had expired. Its read leases stay in the table, because it may still
 /// be running.
+#[quorumfs_macros::compiled_once]
 pub async fn evict(leader: &LeaderCalls, session: SessionId) -> Decision {
     // A mount discards the uncommitted data of files whose locks it has lost.
     let_mounts_commit(leader, Occasion::Commit, EVICTION_GRACE).await;
@@ -170,12 +175,14 @@ pub async fn evict(leader: &LeaderCalls, session: SessionId) -> Decision {
 pub type Fenced = Result<Result<Vec<SessionId>, FsError>, Refusal>;
 
 /// Fences the mount that has or had `session`.
+#[quorumfs_macros::compiled_once]
 pub async fn fence(leader: &LeaderCalls, session: SessionId) -> Fenced {
     let living = |view: &View| view.sessions_of(view.mount_of(session)?);
     commit_fence(leader, &living, LogBody::FenceMount { session }).await
 }
 
 /// Fences a machine.
+#[quorumfs_macros::compiled_once]
 pub async fn fence_machine(leader: &LeaderCalls, machine: Machine) -> Fenced {
     let id = machine.id;
     let is_fenced = true;
@@ -216,6 +223,7 @@ async fn commit_fence(
 ///
 /// This happens for every node. When all get their signal at once, none can know that it will be the one that
 /// ends the quorum.
+#[quorumfs_macros::compiled_once]
 pub async fn prepare_for_stop(leader: &LeaderCalls) {
     // The request is repeated, because the other mounts may resume deferring while one is awaited.
     for grace in STOP_GRACE {
@@ -231,6 +239,7 @@ async fn let_mounts_commit(leader: &LeaderCalls, occasion: Occasion, grace: Dura
 }
 
 /// Commits `body`, and returns its verdict.
+#[quorumfs_macros::compiled_once]
 pub async fn commit(leader: &LeaderCalls, body: LogBody) -> Decision {
     match leader.write_path.housekeep(body).await? {
         ApplyResult::Outcome(Err(error)) => Ok(Err(error)),

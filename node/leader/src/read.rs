@@ -76,6 +76,7 @@ impl ReadPath {
     ///
     /// # Errors
     /// [`Refusal`] if the metadata cannot be read.
+    #[quorumfs_macros::compiled_once]
     pub async fn query(&self, query: &Query, token: Option<TokenId>) -> Result<QueryResult, Refusal> {
         let unreadable = |fault: StorageFault| {
             error!(%fault, "cannot read the metadata for a query");
@@ -109,6 +110,7 @@ impl ReadPath {
     ///
     /// # Errors
     /// [`Refusal`] if it cannot be confirmed.
+    #[quorumfs_macros::compiled_once]
     pub async fn barrier(&self) -> Result<(), Refusal> {
         self.must_lead()?;
         Ok(self.context.consensus.barrier().await?)
@@ -155,6 +157,7 @@ impl ReadPath {
 
     /// Serves a client's read of a range of a chunk, widened to whole blocks; from a peer if this node
     /// cannot.
+    #[quorumfs_macros::compiled_once]
     pub async fn chunk(&self, id: ChunkId, offset: u32, length: u32) -> GetChunkResponse {
         self.context.peers.note_foreground_work(length as usize);
         let mut responded = Vec::new();

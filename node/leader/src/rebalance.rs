@@ -236,6 +236,7 @@ impl Rebalancer {
 
     /// Brings [`Rebalancer::progress`] and [`Rebalancer::notices`] up to date with the applied table.
     /// Otherwise they lag briefly.
+    #[quorumfs_macros::compiled_once]
     pub async fn refresh(&self) {
         // A change during the computation must not leave the impression that there is nothing to move.
         while self

@@ -96,6 +96,7 @@ impl Rewriter {
     }
 
     /// Applies a client's mutation, compacting extents first if necessary.
+    #[quorumfs_macros::compiled_once]
     pub async fn mutate(&self, mutation: Mutation) -> ClientResponse {
         let may_be_too_fragmented = mutation
             .command

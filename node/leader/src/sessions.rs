@@ -218,6 +218,7 @@ impl SessionTracker {
     }
 
     /// Records a keep-alive, and clears any logged silence so that the next leader does not count it.
+    #[quorumfs_macros::compiled_once]
     pub async fn note_keep_alive(
         &self,
         view: &View,
@@ -281,6 +282,7 @@ impl SessionTracker {
     ///
     /// # Errors
     /// [`Refusal`] if the command was not committed.
+    #[quorumfs_macros::compiled_once]
     pub async fn answer_unlinked(&self, answer: UnlinkedReply) -> Result<(), Refusal> {
         let (sender, decided) = oneshot::channel();
         let stopped = || Refusal::unavailable("the node is stopping");

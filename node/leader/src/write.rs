@@ -129,6 +129,7 @@ impl WritePath {
     /// Stores a chunk whose checksums have been verified. `place` is its position in a file, if known. The
     /// chunk is durable on f + 1 members when this returns, and the remaining replicas are completed in the
     /// background.
+    #[quorumfs_macros::compiled_once]
     pub async fn put_chunk(&self, chunk: Chunk, place: Option<FilePlace>) -> Result<(), PutError> {
         // A session must not be evicted while it waits for space.
         let mut work = self.leases.begin_work(chunk.id().session);
@@ -161,6 +162,7 @@ impl WritePath {
     ///
     /// # Errors
     /// [`PutError`]; the client then sends the chunk to the leader.
+    #[quorumfs_macros::compiled_once]
     pub async fn relay(&self, chunk: Chunk) -> Result<BTreeSet<NodeId>, PutError> {
         if !self.space.own().has_space() || !self.space.quorum_has_space() {
             return Err(PutError::NoSpace);
@@ -171,6 +173,7 @@ impl WritePath {
     /// Admits a chunk of `length` bytes that a client sent to a relay, and returns whether a quorum of the
     /// `claimed` holders confirms it. An empty `claimed` list is only a progress report: the chunk is still
     /// in transit.
+    #[quorumfs_macros::compiled_once]
     pub async fn verify_put(
         &self,
         id: ChunkId,
@@ -239,6 +242,7 @@ impl WritePath {
     /// # Errors
     /// [`TooFragmented`] if it would replace too many extents. Nothing was changed, and it can be retried
     /// after compaction.
+    #[quorumfs_macros::compiled_once]
     pub async fn mutate(&self, mutation: Mutation) -> Result<ClientResponse, TooFragmented> {
         let request = mutation.request;
         let command = &mutation.command;
@@ -358,7 +362,8 @@ impl WritePath {
     }
 
     /// Returns the client that opens a session with this `description` and these `facts`, as the log will
-    /// show it. Below [`level::SESSION_FIELDS`] the log takes only the description, so the facts must not count.
+    /// show it. Below [`level::SESSION_FIELDS`] the log takes only the description, so the facts must not
+    /// count.
     pub fn client_of(&self, description: String, facts: Option<&ClientFacts>) -> SessionClient {
         match facts.filter(|_| self.stores_session_fields()) {
             Some(facts) => facts.with_description(description).bounded(),
@@ -371,6 +376,7 @@ impl WritePath {
     }
 
     /// Opens a session for the result of [`WritePath::client_of`], and stores `key` to authenticate it.
+    #[quorumfs_macros::compiled_once]
     pub async fn open_session(
         &self,
         session: SessionId,
@@ -411,26 +417,31 @@ impl WritePath {
 
     /// Sets the number of replicas of each chunk. The effective number is limited by the number of nodes that
     /// store data.
+    #[quorumfs_macros::compiled_once]
     pub async fn set_replicas(&self, replicas: u8) -> ClientResponse {
         self.propose(LogBody::SetReplicas { replicas }).await
     }
 
     /// Creates, replaces or revokes an HTTP API token.
+    #[quorumfs_macros::compiled_once]
     pub async fn set_token(&self, id: TokenId, token: Option<Token>) -> ClientResponse {
         self.propose(LogBody::SetToken { id, token }).await
     }
 
     /// Fails a mutation with `verdict`, unless it has been applied before.
+    #[quorumfs_macros::compiled_once]
     pub async fn reject(&self, request: quorumfs_proto::RequestId, verdict: FsError) -> ClientResponse {
         self.propose(LogBody::Refuse { request, verdict }).await
     }
 
     /// Ends a session.
+    #[quorumfs_macros::compiled_once]
     pub async fn end_session(&self, session: SessionId) -> ClientResponse {
         self.propose(LogBody::EndSession { session }).await
     }
 
     /// Ends the session of a client that is exiting.
+    #[quorumfs_macros::compiled_once]
     pub async fn close_session(&self, session: SessionId) -> ClientResponse {
         self.propose(LogBody::CloseSession { session }).await
     }

@@ -135,6 +135,7 @@ fn is_older(context: &Context, time: Timestamp, age: Duration) -> bool {
 }
 
 /// Records that `machine` has presented `held`, unless that is recorded and recent, or cannot be recorded.
+#[quorumfs_macros::compiled_once]
 pub async fn record(context: &Context, held: CredentialId, machine: &Machine) -> anyhow::Result<()> {
     record_unless_within(context, held, machine, REFRESH).await
 }

@@ -95,7 +95,8 @@ pub async fn close_session(directory: &Path, client: &watch::Receiver<ClientHand
     let ClientHandle::Ready(filesystem) = client.borrow().clone() else {
         return;
     };
-    match tokio::time::timeout(CLOSE_TIMEOUT, filesystem.cluster().close()).await {
+    let closing = filesystem.cluster().close_before_exit(Default::default());
+    match tokio::time::timeout(CLOSE_TIMEOUT, closing).await {
         Ok(()) => own_credential::forget(directory),
         Err(_) => info!("cannot reach a leader to close this node's session; it will expire"),
     }

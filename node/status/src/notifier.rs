@@ -182,6 +182,7 @@ impl Notifier {
     }
 
     /// Makes `progress` that of the current receiver from `source`, or `None` if there is no receiver.
+    #[quorumfs_macros::compiled_once]
     pub async fn prepare(
         &self,
         source: Source,
@@ -221,6 +222,7 @@ impl Notifier {
     }
 
     /// Sends the changes in `seen`, once they have lasted.
+    #[quorumfs_macros::compiled_once]
     pub async fn step(&self, progress: &mut Progress, seen: &Observation) {
         let source = progress.source;
         let Progress {

@@ -161,6 +161,7 @@ impl Owner {
 }
 
 /// Returns the first of `paths` that has a marker. Disks that do not respond are skipped.
+#[quorumfs_macros::compiled_once]
 pub async fn first_marked(paths: &[PathBuf]) -> Option<PathBuf> {
     let checks = paths.iter().cloned().map(|path| {
         let check = quorumfs_runtime::blocking(move || path.join(MARKER_FILE).exists().then_some(path));

@@ -75,6 +75,7 @@ impl DiskManager {
     ///
     /// # Errors
     /// The disk list cannot be read.
+    #[quorumfs_macros::compiled_once]
     pub async fn open(
         disks: Arc<Disks>,
         owner: Owner,
@@ -177,6 +178,7 @@ impl DiskManager {
 
     /// Adds the disk at `path`, reopens a failed or read-only one, or cancels its drain. `force` permits the
     /// root filesystem.
+    #[quorumfs_macros::compiled_once]
     pub async fn add(self: &Arc<Self>, path: PathBuf, force: bool) -> Result<(), DiskError> {
         self.require_opened().await?;
         let is_open = self.change(&path, |manager, list, path| {
@@ -204,6 +206,7 @@ impl DiskManager {
     }
 
     /// Starts to move the chunks of a disk to the node's other disks. Fails if they do not fit.
+    #[quorumfs_macros::compiled_once]
     pub async fn drain(self: &Arc<Self>, path: PathBuf) -> Result<(), DiskError> {
         self.require_opened().await?;
         self.change(&path, |manager, list, path| {
@@ -234,6 +237,7 @@ impl DiskManager {
     }
 
     /// Stops using a disk. Unless `force` is set, the disk must be drained, missing or failed.
+    #[quorumfs_macros::compiled_once]
     pub async fn forget(self: &Arc<Self>, path: PathBuf, force: bool) -> Result<(), DiskError> {
         if !force {
             self.require_opened().await?;

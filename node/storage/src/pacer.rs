@@ -40,6 +40,7 @@ pub struct Pacer {
 
 impl Pacer {
     /// Books a step that has `worked` until now, and waits until the job may make the next one.
+    #[quorumfs_macros::compiled_once]
     pub async fn rest(&self, worked: Duration, pace: Pace<'_>) {
         tokio::time::sleep(self.book(Instant::now(), worked, pace)).await;
     }

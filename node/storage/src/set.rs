@@ -240,6 +240,7 @@ impl Disks {
     }
 
     /// Waits until no disk is opening.
+    #[quorumfs_macros::compiled_once]
     pub async fn opened(&self) {
         // The sender lives as long as `self`.
         let _ = self.opening.subscribe().wait_for(BTreeMap::is_empty).await;
@@ -352,6 +353,7 @@ impl Disks {
 
     /// Writes `chunk`; it is on a disk when this returns. If a disk is full, fails or stalls, the next one is
     /// tried.
+    #[quorumfs_macros::compiled_once]
     pub async fn put(&self, chunk: Chunk) -> Result<(), ContentError> {
         // The leader learns too late that a burst has reached the space that is kept for the log.
         if self.is_opening() && self.home.get().is_some() && !self.holds(chunk.id()) {
@@ -390,6 +392,7 @@ impl Disks {
 
     /// Like [`Disks::put`], for a chunk that recovery has fetched. Fails unless there
     /// [is room](Disks::has_room_to_recover).
+    #[quorumfs_macros::compiled_once]
     pub async fn put_recovered(&self, chunk: Chunk) -> Result<(), ContentError> {
         if !self.lacks_disk() {
             return self.put(chunk).await;
@@ -464,6 +467,7 @@ impl Disks {
 
     /// Reads the verified blocks of `id` that contain the range: from memory, or on a thread of the chunk's
     /// disk.
+    #[quorumfs_macros::compiled_once]
     pub async fn read_async(
         &self,
         id: ChunkId,
@@ -498,6 +502,7 @@ impl Disks {
     }
 
     /// See [`ContentStore::differs`].
+    #[quorumfs_macros::compiled_once]
     pub async fn differs(&self, id: ChunkId, sha256: Sha256, length: u32) -> bool {
         if !self.contains(id) {
             return false;
@@ -516,6 +521,7 @@ impl Disks {
     }
 
     /// Returns the location of `id`, if a mount on this machine may read it from there.
+    #[quorumfs_macros::compiled_once]
     pub async fn place(&self, id: ChunkId, offset: u32, length: u32) -> Option<ChunkPlace> {
         let store = self.store_of(id).ok().filter(|store| store.shares_locations())?;
         store
@@ -533,6 +539,7 @@ impl Disks {
     }
 
     /// Seals the open segments of all disks at the same time, so that a hanging one delays no other.
+    #[quorumfs_macros::compiled_once]
     pub async fn seal(&self) {
         let mut stores = self.stores();
         stores.retain(|store| !store.content.is_read_only());

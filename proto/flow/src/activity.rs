@@ -90,6 +90,7 @@ impl Activity {
     }
 
     /// Returns when [`Activity::steps`] is above `steps`.
+    #[quorumfs_macros::compiled_once]
     pub async fn beyond(&self, steps: u64) {
         loop {
             let advanced = self.0.advanced.notified();

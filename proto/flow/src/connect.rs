@@ -23,11 +23,13 @@ const ATTEMPTS: u32 = 4;
 ///
 /// # Errors
 /// The error of the name lookup or of the first attempt that fails, or [`io::ErrorKind::TimedOut`].
+#[quorumfs_macros::compiled_once]
 pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
     connect_within(host, port, TIMEOUT).await
 }
 
 /// Like [`connect()`], for a link whose round trip may take up to `time_max`.
+#[quorumfs_macros::compiled_once]
 pub async fn connect_within(host: &str, port: u16, time_max: Duration) -> io::Result<TcpStream> {
     // An address with a zone, such as [fe80::1%2], is more than an IP address.
     let addresses = match format!("{host}:{port}").parse() {

@@ -86,12 +86,14 @@ impl Resolver {
     ///
     /// # Errors
     /// The error of the latest lookup, if none has ever succeeded.
+    #[quorumfs_macros::compiled_once]
     pub async fn resolve(&'static self, host: &str) -> io::Result<Vec<IpAddr>> {
         self.wait(host, |name| !name.is_looking || !name.addresses.is_empty())
             .await
     }
 
     /// Like [`Resolver::resolve`], but prefetches the name and waits for that lookup.
+    #[quorumfs_macros::compiled_once]
     pub async fn resolve_fresh(&'static self, host: &str) -> io::Result<Vec<IpAddr>> {
         self.prefetch(host);
         self.wait(host, |name| !name.is_looking).await

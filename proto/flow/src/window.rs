@@ -72,6 +72,7 @@ impl Window {
     }
 
     /// Waits for space for a transfer of `bytes`.
+    #[quorumfs_macros::compiled_once]
     pub async fn admit(&self, bytes: usize) -> WindowPermit {
         let lane = if bytes >= BULK_BYTES_MIN {
             &self.bulk

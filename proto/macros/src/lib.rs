@@ -1,6 +1,7 @@
-//! Procedural macros that keep builds short. They add no code that runs.
+//! Procedural macros that keep builds short. They do not change what the code does.
 
 mod commit;
+mod compiled_once;
 
 use proc_macro::TokenStream;
 use quote::quote;
@@ -39,6 +40,15 @@ pub fn thread_safe(item: TokenStream) -> TokenStream {
         unsafe impl #parameters Sync for #name #arguments #bounds {}
     }
     .into()
+}
+
+/// Compiles the body of an `async fn` only in its own crate, and not again in each crate that polls it.
+///
+/// Put this on functions that other crates await, directly or through a generic function. The future must be
+/// `Send`. It costs an indirect call for each poll, and no allocation; see `quorumfs_runtime::CompiledOnce`.
+#[proc_macro_attribute]
+pub fn compiled_once(_: TokenStream, item: TokenStream) -> TokenStream {
+    compiled_once::expand(parse_macro_input!(item as compiled_once::Function))
 }
 
 /// Expands to the text for `--version`: the calling package's version and, in a Git checkout, the commit, as

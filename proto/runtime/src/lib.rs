@@ -3,8 +3,12 @@
 //!
 //! This crate does not know what the tasks do or what a certificate permits.
 
+// The expansion of `compiled_once` names this crate.
+extern crate self as quorumfs_runtime;
+
 pub mod atomic_file;
 pub mod attribution;
+mod compiled_once;
 pub mod directories;
 pub mod file_reads;
 pub mod invitation;
@@ -21,6 +25,7 @@ mod to_end;
 pub mod wall_clock;
 mod worker;
 
+pub use self::compiled_once::CompiledOnce;
 pub use self::retry::{Backoff, Retry};
 pub use self::tasks::*;
 pub use self::to_end::ToEnd;

@@ -32,6 +32,7 @@ impl Retry {
     }
 
     /// Pauses before the next attempt, or returns false immediately if the time is up.
+    #[quorumfs_macros::compiled_once]
     pub async fn again(self) -> bool {
         let has_time = self.has_time();
         if has_time {

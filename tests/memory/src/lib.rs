@@ -6,15 +6,17 @@
 
 mod leases;
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use quorumfs_client::{
-    Cluster, Covered, FreshContent, LeaseHolder, LockHandler, Report, UnlinkedHandler, WriteBackHolder,
+    Cluster, Covered, FreshChunk, LeaseHolder, LockHandler, Report, UnlinkedHandler, WriteBackHolder,
 };
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites};
@@ -28,8 +30,8 @@ use quorumfs_proto::command::Condition;
 use quorumfs_proto::lease::{Tenure, WriteLease, WriteTerms};
 use quorumfs_proto::query::{Reply, Space};
 use quorumfs_proto::{
-    ChunkBody, ChunkId, Command, FsError, InodeNumber, Lane, NewChunk, Operation, Outcome, Query, RequestId,
-    SessionId, Sha256, Timestamp,
+    ChunkBody, ChunkId, Command, FsError, InodeNumber, Lane, Operation, Outcome, Query, RequestId, SessionId,
+    Sha256, Timestamp,
 };
 
 /// The number of every session's lease, which never expires.
@@ -97,38 +99,6 @@ pub struct Connection {
     first_session: SessionId,
     counter: Arc<AtomicU64>,
     pauses: Arc<AtomicU64>,
-}
-
-/// A chunk that no command references yet.
-#[derive(Clone)]
-pub struct MemoryChunk {
-    id: ChunkId,
-    payload: Bytes,
-}
-
-impl FreshContent for MemoryChunk {
-    fn id(&self) -> ChunkId {
-        self.id
-    }
-
-    fn stored(&self) -> NewChunk {
-        self.named(ChunkBody::Stored)
-    }
-
-    fn inline(&self) -> NewChunk {
-        self.named(ChunkBody::Inline(self.payload.clone()))
-    }
-}
-
-impl MemoryChunk {
-    fn named(&self, body: ChunkBody) -> NewChunk {
-        NewChunk {
-            id: self.id,
-            length: u32::try_from(self.payload.len()).expect("a chunk"),
-            sha256: Sha256::of(&self.payload),
-            body,
-        }
-    }
 }
 
 impl State {
@@ -428,6 +398,14 @@ impl MemoryCluster {
 }
 
 impl Connection {
+    /// Returns the connection that a filesystem was created with.
+    ///
+    /// # Panics
+    /// If `cluster` is of another type.
+    pub fn of(cluster: &dyn Cluster) -> &Connection {
+        (cluster as &dyn Any).downcast_ref().expect("a cluster in memory")
+    }
+
     /// Switches to a new session, as a mount does when its session has ended.
     pub fn renew(&self, session: u64) {
         self.cluster.connect(session);
@@ -484,79 +462,81 @@ fn allocates_too_much(operation: &Operation) -> bool {
 }
 
 impl Cluster for Connection {
-    type Chunk = MemoryChunk;
-
-    async fn mutate_covered(
-        &self,
+    fn mutate_covered<'a>(
+        &'a self,
         command: Command,
-        _stored: &[MemoryChunk],
-    ) -> Covered<Result<Outcome, FsError>> {
-        self.pause().await;
-        let leases = &self.cluster.leases;
-        let wanted = WantedWrites::by(&command, leases.holding(self.session()));
-        // Names are not locked here, so a name may refer to any inode by the time the command is applied.
-        let needed = if command.finds_by_name() {
-            ShownInodes::Any
-        } else {
-            ShownInodes::These(command.concerned_inodes(|_, _| None))
-        };
-        leases.begin_call(self.session(), &needed).await;
-        let (value, recalls) = self.cluster.apply(self.session(), command);
-        leases.wait_for(recalls).await;
-        leases.end_call(self.session(), &needed);
-        self.report();
-        let Ok(outcome) = &value else {
+        _stored: &'a [FreshChunk],
+    ) -> BoxFuture<'a, Covered<Result<Outcome, FsError>>> {
+        Box::pin(async move {
             self.pause().await;
-            return Covered::by_nothing(value);
-        };
-        let as_of = outcome.index;
-        let shown = ShownInodes::by_outcome(outcome);
-        let covers = leases.cover(self.session(), &shown, as_of).await;
-        if covers {
-            for inode in wanted.existing().chain(outcome.created_directories()) {
-                self.grant_write(inode, as_of);
+            let leases = &self.cluster.leases;
+            let wanted = WantedWrites::by(&command, leases.holding(self.session()));
+            // Names are not locked here, so a name may refer to any inode by the time the command is applied.
+            let needed = if command.finds_by_name() {
+                ShownInodes::Any
+            } else {
+                ShownInodes::These(command.concerned_inodes(|_, _| None))
+            };
+            leases.begin_call(self.session(), &needed).await;
+            let (value, recalls) = self.cluster.apply(self.session(), command);
+            leases.wait_for(recalls).await;
+            leases.end_call(self.session(), &needed);
+            self.report();
+            let Ok(outcome) = &value else {
+                self.pause().await;
+                return Covered::by_nothing(value);
+            };
+            let as_of = outcome.index;
+            let shown = ShownInodes::by_outcome(outcome);
+            let covers = leases.cover(self.session(), &shown, as_of).await;
+            if covers {
+                for inode in wanted.existing().chain(outcome.created_directories()) {
+                    self.grant_write(inode, as_of);
+                }
             }
-        }
-        self.pause().await;
-        Covered {
-            value,
-            as_of,
-            lease: covers.then_some(LEASE_NUMBER),
-        }
+            self.pause().await;
+            Covered {
+                value,
+                as_of,
+                lease: covers.then_some(LEASE_NUMBER),
+            }
+        })
     }
 
-    async fn query_covered(&self, query: Query) -> Covered<Result<Reply, FsError>> {
-        self.cluster.queries.fetch_add(1, Ordering::Relaxed);
-        self.pause().await;
-        let (mut value, as_of, shown) = loop {
-            let (value, as_of) = self.cluster.answer(&query);
-            let passed = self.cluster.state.lock().view().passed_by(&query);
-            let shown = ShownInodes::by_query(&query, value.as_ref().ok(), passed);
+    fn query_covered(&self, query: Query) -> BoxFuture<'_, Covered<Result<Reply, FsError>>> {
+        Box::pin(async move {
+            self.cluster.queries.fetch_add(1, Ordering::Relaxed);
+            self.pause().await;
+            let (mut value, as_of, shown) = loop {
+                let (value, as_of) = self.cluster.answer(&query);
+                let passed = self.cluster.state.lock().view().passed_by(&query);
+                let shown = ShownInodes::by_query(&query, value.as_ref().ok(), passed);
+                let leases = &self.cluster.leases;
+                if !leases.recall_writes(self.session(), &shown).await && !leases.may_lack_names(as_of) {
+                    break (value, as_of, shown);
+                }
+            };
             let leases = &self.cluster.leases;
-            if !leases.recall_writes(self.session(), &shown).await && !leases.may_lack_names(as_of) {
-                break (value, as_of, shown);
+            let covers = leases.cover(self.session(), &shown, as_of).await;
+            self.report();
+            if covers {
+                let view = self.cluster.state.lock().view();
+                leases.send_extras(self.session(), view.extras_for(&query, &mut value));
             }
-        };
-        let leases = &self.cluster.leases;
-        let covers = leases.cover(self.session(), &shown, as_of).await;
-        self.report();
-        if covers {
-            let view = self.cluster.state.lock().view();
-            leases.send_extras(self.session(), view.extras_for(&query, &mut value));
-        }
-        if let Query::ReadDirectory { inode, .. } = query
-            && covers
-            && !inode.is_past()
-            && leases.holding(self.session()) >= Holding::AllChanges
-        {
-            self.grant_write(inode, as_of);
-        }
-        self.pause().await;
-        Covered {
-            value,
-            as_of,
-            lease: covers.then_some(LEASE_NUMBER),
-        }
+            if let Query::ReadDirectory { inode, .. } = query
+                && covers
+                && !inode.is_past()
+                && leases.holding(self.session()) >= Holding::AllChanges
+            {
+                self.grant_write(inode, as_of);
+            }
+            self.pause().await;
+            Covered {
+                value,
+                as_of,
+                lease: covers.then_some(LEASE_NUMBER),
+            }
+        })
     }
 
     fn lease(&self) -> Option<(Duration, u64)> {
@@ -586,44 +566,51 @@ impl Cluster for Connection {
         SessionId(self.session.load(Ordering::SeqCst))
     }
 
-    fn new_chunk(&self, payload: Bytes, _place: Option<FilePlace>) -> MemoryChunk {
+    fn new_chunk(&self, payload: Bytes, _place: Option<FilePlace>) -> FreshChunk {
         let counter = self.counter.fetch_add(1, Ordering::Relaxed) + 1;
         let id = ChunkId {
             session: self.session(),
             counter,
         };
-        MemoryChunk { id, payload }
+        FreshChunk::with_id(id, payload)
     }
 
-    async fn put_chunk(&self, chunk: &MemoryChunk) -> Result<(), FsError> {
-        self.cluster.puts_begun.fetch_add(1, Ordering::Relaxed);
-        let _open = self.cluster.put_gate.read().await;
-        self.pause().await;
-        if let Some(fault) = *self.cluster.put_fault.lock() {
-            return Err(fault);
-        }
-        self.cluster.puts.fetch_add(1, Ordering::Relaxed);
-        self.cluster.chunks.lock().insert(chunk.id, chunk.payload.clone());
-        Ok(())
+    fn put_chunk<'a>(&'a self, chunk: &'a FreshChunk) -> BoxFuture<'a, Result<(), FsError>> {
+        Box::pin(async move {
+            self.cluster.puts_begun.fetch_add(1, Ordering::Relaxed);
+            let _open = self.cluster.put_gate.read().await;
+            self.pause().await;
+            if let Some(fault) = *self.cluster.put_fault.lock() {
+                return Err(fault);
+            }
+            self.cluster.puts.fetch_add(1, Ordering::Relaxed);
+            self.cluster
+                .chunks
+                .lock()
+                .insert(chunk.id(), chunk.payload().clone());
+            Ok(())
+        })
     }
 
     fn put_progress(&self) -> quorumfs_client::Activity {
         self.cluster.put_progress.clone()
     }
 
-    async fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
-        self.cluster.gets.fetch_add(1, Ordering::Relaxed);
-        self.cluster.get_bytes.fetch_add(length.into(), Ordering::Relaxed);
-        drop(self.cluster.get_gate.read().await);
-        self.pause().await;
-        let chunk = self
-            .cluster
-            .chunks
-            .lock()
-            .get(&id)
-            .cloned()
-            .ok_or(FsError::Stale)?;
-        Ok(chunk.slice(offset as usize..(offset + length) as usize))
+    fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> BoxFuture<'_, Result<Bytes, FsError>> {
+        Box::pin(async move {
+            self.cluster.gets.fetch_add(1, Ordering::Relaxed);
+            self.cluster.get_bytes.fetch_add(length.into(), Ordering::Relaxed);
+            drop(self.cluster.get_gate.read().await);
+            self.pause().await;
+            let chunk = self
+                .cluster
+                .chunks
+                .lock()
+                .get(&id)
+                .cloned()
+                .ok_or(FsError::Stale)?;
+            Ok(chunk.slice(offset as usize..(offset + length) as usize))
+        })
     }
 
     fn on_changed_locks(&self, handler: LockHandler) {

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, LocalBoxFuture, ready};
+use quorumfs_client::ClusterExt as _;
 use quorumfs_client::{Client, ClientOptions, Cluster as _, LeaseHolder, MountToken};
 use quorumfs_fs::{Durability, Filesystem, FsOptions, Handle, NewFile, OpenFlags, Saving};
 use quorumfs_machines::elapsed;
@@ -41,7 +42,7 @@ const NEW_FILE: NewFile = NewFile {
 };
 
 pub type Outcome<T = ()> = Result<T, FsError>;
-type Mounted = Filesystem<Client>;
+type Mounted = Filesystem;
 
 /// One mount, from its start to its end.
 pub struct Mount {

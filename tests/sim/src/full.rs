@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use futures::StreamExt as _;
 use futures::future::join_all;
-use quorumfs_client::Cluster as _;
+use quorumfs_client::ClusterExt as _;
 use quorumfs_fs::Durability;
 use quorumfs_machines::{Hardware, elapsed};
 use quorumfs_proto::command::Target;

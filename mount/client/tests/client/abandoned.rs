@@ -11,7 +11,8 @@ use crate::fake::{Act, Fake};
 use crate::lanes::ORDINARY_LANES;
 use crate::waiting::wait_until;
 use bytes::Bytes;
-use quorumfs_client::{Cluster as _, FreshContent as _};
+use quorumfs_client::Cluster as _;
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::{ClientRequest, ClientResponse, Command, FsError, Operation, Refusal};
 
 const MS: Duration = Duration::from_millis(1);

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use crate::fake::{Act, Fake};
 use crate::waiting::{Stopwatch, wait_until, within};
 use bytes::Bytes;
-use quorumfs_client::{Client, ClientOptions, Cluster as _, ConnectError, FreshContent as _};
+use quorumfs_client::ClusterExt as _;
+use quorumfs_client::{Client, ClientOptions, Cluster as _, ConnectError};
 use quorumfs_proto::command::{IfExists, NewInode, NewKind, Privileges, Target};
 use quorumfs_proto::limits::LANES_MAX;
 use quorumfs_proto::{

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use quorumfs_client::{Cluster as _, with_reserve};
+use quorumfs_client::ClusterExt as _;
+use quorumfs_client::with_reserve;
 use quorumfs_proto::ClientRequest;
 use quorumfs_proto::limits::LANES_MAX;
 

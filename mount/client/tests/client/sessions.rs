@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::{ClientRequest, ClientResponse, Command, InodeNumber, Operation, Refusal, level};
 use quorumfs_wire::{CallResponse, SessionHello, UnlinkedQuestion};
 

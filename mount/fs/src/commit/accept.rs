@@ -14,13 +14,13 @@ use super::Committer;
 use crate::caches::page_tail::PageWrite;
 use crate::handles::{InodeState, OpenFile, WriteKind};
 use crate::state::space::Space;
-use crate::{Cluster, OpenInode, Put};
+use crate::{OpenInode, Put};
 
-impl<C: Cluster> Committer<C> {
+impl Committer {
     /// Writes `data` through `file`. `page_write` is set for a write through the page cache.
     pub(crate) async fn write(
         self: &Arc<Self>,
-        file: &Arc<OpenFile<Put<C>>>,
+        file: &Arc<OpenFile<Put>>,
         offset: u64,
         data: Bytes,
         is_direct: bool,
@@ -32,12 +32,12 @@ impl<C: Cluster> Committer<C> {
         // With O_DIRECT, other mounts see the data when the write returns.
         let may_buffer = !is_direct && self.has_buffer_space(open_inode).await?;
         self.mount.require_writable(file, WriteKind::Other).await?;
-        let note_pages = |state: &mut InodeState<Put<C>>, size_before| {
+        let note_pages = |state: &mut InodeState<Put>, size_before| {
             if let Some(sent) = page_write {
                 state.tail.record_write(size_before, offset, end, sent);
             }
         };
-        let add = |state: &mut InodeState<Put<C>>, data| {
+        let add = |state: &mut InodeState<Put>, data| {
             note_pages(state, state.size());
             self.mount
                 .dirty
@@ -80,7 +80,7 @@ impl<C: Cluster> Committer<C> {
     /// refused.
     pub(crate) async fn write_pages(
         self: &Arc<Self>,
-        file: &Arc<OpenFile<Put<C>>>,
+        file: &Arc<OpenFile<Put>>,
         offset: u64,
         data: Bytes,
     ) -> Result<(), FsError> {
@@ -106,7 +106,7 @@ impl<C: Cluster> Committer<C> {
     }
 
     /// Calls `add`, which writes to the buffer of `open_inode`, and starts a commit if one is due.
-    fn buffer(self: &Arc<Self>, open_inode: &OpenInode<C>, add: impl FnOnce(&mut InodeState<Put<C>>)) {
+    fn buffer(self: &Arc<Self>, open_inode: &OpenInode, add: impl FnOnce(&mut InodeState<Put>)) {
         let due = {
             let state = &mut *open_inode.state.lock();
             if state.pending().has_unsealed_deferrals() {

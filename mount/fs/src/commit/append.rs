@@ -19,6 +19,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::command::Privileges;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
 use quorumfs_proto::{FsError, Query};
@@ -28,7 +29,7 @@ use crate::handles::{OpenFile, WriteKind};
 use crate::kernel::interrupt::{interruptible, uninterruptible};
 use crate::state::space::Space;
 use crate::write::send::{Requester, Source};
-use crate::{Cluster, OpenInode, Put};
+use crate::{OpenInode, Put};
 
 /// Maximum length of the second part of a 1 MiB write: less than two 4 KiB pages for each of up to eight
 /// buffers. With 64 KiB pages, this covers only a single buffer.
@@ -37,11 +38,11 @@ const SECOND_PART_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of bytes per command.
 const APPEND_BYTES_MAX: usize = CHUNK_BYTES_MAX as usize;
 
-impl<C: Cluster> Committer<C> {
+impl Committer {
     /// Appends `data` in commands of at most [`APPEND_BYTES_MAX`].
     pub(crate) async fn append(
         self: &Arc<Self>,
-        file: &OpenFile<Put<C>>,
+        file: &OpenFile<Put>,
         mut data: Bytes,
         privileges: Privileges,
         more_bytes: Option<u64>,
@@ -101,7 +102,7 @@ impl<C: Cluster> Committer<C> {
 
     /// Whether a whole append to `open_inode` fits its quotas. Holding its first part accepts it, and sending
     /// that alone would split it.
-    async fn quotas_fit_append(&self, open_inode: &OpenInode<C>) -> Result<bool, FsError> {
+    async fn quotas_fit_append(&self, open_inode: &OpenInode) -> Result<bool, FsError> {
         if self.write_back.space_for(open_inode.inode) == Space::Ample {
             return Ok(true);
         }

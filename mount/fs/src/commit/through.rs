@@ -11,18 +11,18 @@ use quorumfs_proto::FsError;
 use quorumfs_proto::command::Privileges;
 
 use super::{Committer, is_rejection};
+use crate::Put;
 use crate::handles::{OpenFile, WriteKind};
 use crate::kernel::interrupt::{check_interrupted, interruptible, uninterruptible};
 use crate::state::buffer::packs_of_all;
 use crate::state::group::WaitingWrite;
 use crate::write::send::{Part, Requester, Source};
-use crate::{Cluster, Put};
 
-impl<C: Cluster> Committer<C> {
+impl Committer {
     /// Commits `data` at `offset`, after the earlier writes to the file.
     pub(super) async fn write_through(
         self: &Arc<Self>,
-        file: &Arc<OpenFile<Put<C>>>,
+        file: &Arc<OpenFile<Put>>,
         offset: u64,
         data: Bytes,
         privileges: Privileges,
@@ -73,8 +73,8 @@ impl<C: Cluster> Committer<C> {
     /// Sends `group`, which is not empty, in one command; the caller holds the commit lock.
     async fn send_group(
         &self,
-        group: &[Arc<WaitingWrite<crate::handles::OpenFile<Put<C>>>>],
-        requester: Requester<'_, C>,
+        group: &[Arc<WaitingWrite<crate::handles::OpenFile<Put>>>],
+        requester: Requester<'_>,
     ) -> Result<(), FsError> {
         let open_inode = &group[0].file.open_inode;
         let source = Source::Write(group[0].privileges);

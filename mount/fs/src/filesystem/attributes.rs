@@ -11,18 +11,19 @@ use quorumfs_proto::{
 };
 
 use super::Filesystem;
+use crate::Durability;
 use crate::handles::{Handle, WriteKind};
 use crate::metadata::quota::FreeSpace;
 use crate::prefetch::Kind;
 use crate::state::queue::Deferral;
 use crate::write::send::{Requester, entry_of};
-use crate::{Cluster, Durability};
 
 const SET_GROUP_ID: u16 = 0o2000;
 const GROUP_EXECUTE: u16 = 0o0010;
 
-impl<C: Cluster> Filesystem<C> {
+impl Filesystem {
     /// Returns the attributes of `inode` (stat(2)), including the effect of uncommitted writes of this mount.
+    #[quorumfs_macros::compiled_once]
     pub async fn attributes(
         &self,
         inode: InodeNumber,
@@ -34,6 +35,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Changes mode, owner, size or times. The change is deferred if possible, and otherwise sent in the
     /// command that commits earlier writes.
+    #[quorumfs_macros::compiled_once]
     pub async fn set_attributes(
         &self,
         inode: InodeNumber,
@@ -157,7 +159,7 @@ impl<C: Cluster> Filesystem<C> {
         &self,
         inode: InodeNumber,
         operation: Operation,
-        requester: Requester<'_, C>,
+        requester: Requester<'_>,
     ) -> Result<Attributes, FsError> {
         let resizes = operation.signature().reshapes();
         // Announce before waiting for the queue, because this change may overtake changes that are deferred
@@ -189,6 +191,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Returns the value of an extended attribute.
+    #[quorumfs_macros::compiled_once]
     pub async fn get_xattr(&self, inode: InodeNumber, name: &[u8]) -> Result<Bytes, FsError> {
         let name = XattrName::new(name.to_vec())?;
         // The kernel reads this before a write, even if the cluster is unreachable. A stale result is safe,
@@ -203,6 +206,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Sets an extended attribute.
+    #[quorumfs_macros::compiled_once]
     pub async fn set_xattr(
         &self,
         inode: InodeNumber,
@@ -253,11 +257,13 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Returns the names of all extended attributes.
+    #[quorumfs_macros::compiled_once]
     pub async fn list_xattrs(&self, inode: InodeNumber) -> Result<Vec<XattrName>, FsError> {
         self.metadata.ask(Query::xattr_names(inode)).await
     }
 
     /// Removes an extended attribute.
+    #[quorumfs_macros::compiled_once]
     pub async fn remove_xattr(&self, inode: InodeNumber, name: &[u8]) -> Result<(), FsError> {
         let name = XattrName::new(name.to_vec())?;
         if let Some(kind) = AclKind::of(&name)
@@ -284,6 +290,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Returns the extended attributes of an inode, with their values.
+    #[quorumfs_macros::compiled_once]
     pub async fn xattrs(&self, inode: InodeNumber) -> Result<Vec<(XattrName, Bytes)>, FsError> {
         let mut found = Vec::new();
         for name in self.list_xattrs(inode).await? {
@@ -320,6 +327,7 @@ impl<C: Cluster> Filesystem<C> {
     ///
     /// # Errors
     /// [`FsError::NoAttribute`] if it has none of its own.
+    #[quorumfs_macros::compiled_once]
     pub async fn quota(&self, directory: InodeNumber) -> Result<Quota, FsError> {
         let quotas = self.metadata.ask(Query::quotas(directory)).await?;
         let innermost = quotas.into_iter().next();
@@ -333,6 +341,7 @@ impl<C: Cluster> Filesystem<C> {
     /// # Errors
     /// [`FsError::NotDirectory`]; [`FsError::NoAttribute`] if there is no quota to remove;
     /// [`FsError::NoSpace`] if there are too many.
+    #[quorumfs_macros::compiled_once]
     pub async fn set_quota(
         &self,
         directory: InodeNumber,
@@ -343,6 +352,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Returns the space that statfs(2) reports for `inode`.
+    #[quorumfs_macros::compiled_once]
     pub async fn free_space(&self, inode: InodeNumber) -> Result<FreeSpace, FsError> {
         self.metadata.free_space(inode).await
     }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::lock::{Lock, LockMode, LockOwner};
 use quorumfs_proto::query::TypedQuery;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, Query};
@@ -13,12 +14,12 @@ use crate::kernel::interrupt::interruptible;
 use crate::mount::Mount;
 use crate::state::tenure::Period;
 use crate::write::validation::unless_rejected;
-use crate::{Cluster, Handle, ThreadId};
+use crate::{Handle, ThreadId};
 
 /// The start of a request with which the kernel resolves a path.
 pub struct PathStep(Arc<Period>);
 
-impl<C: Cluster> Filesystem<C> {
+impl Filesystem {
     /// Called every second, so that a stall of this process is noticed.
     pub fn note_running(&self, now: Instant) {
         self.mount.tenures.note_running(now);
@@ -97,6 +98,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Like [`Filesystem::require_removable`], for a truncation by path.
+    #[quorumfs_macros::compiled_once]
     pub async fn require_truncatable(&self, thread: ThreadId, inode: InodeNumber) -> Result<(), FsError> {
         self.require_seen(thread, || Ok(Query::attributes(inode))).await
     }

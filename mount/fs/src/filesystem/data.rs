@@ -30,7 +30,7 @@ use crate::state::buffer::Scope;
 use crate::state::queue::Deferral;
 use crate::state::space::Space;
 use crate::write::send::Requester;
-use crate::{Cluster, Durability, OpenInode, Put, Synchronous};
+use crate::{Durability, OpenInode, Put, Synchronous};
 
 /// The position of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,12 +72,13 @@ pub struct Allocation {
     pub extends: bool,
 }
 
-impl<C: Cluster> Filesystem<C> {
+impl Filesystem {
     /// Reads up to `length` bytes at `offset`, fewer only at the end of the file.
     ///
     /// # Errors
     /// [`FsError::Stale`] if there is no such handle or the file is gone; [`FsError::NotPermitted`] if the
     /// handle is not open for reading; [`FsError::Io`] if no node has a chunk that the file references.
+    #[quorumfs_macros::compiled_once]
     pub async fn read(
         &self,
         handle: Handle,
@@ -107,7 +108,7 @@ impl<C: Cluster> Filesystem<C> {
         bytes
     }
 
-    pub(super) fn note_access(&self, file: &OpenInode<C>, rule: AccessTime) {
+    pub(super) fn note_access(&self, file: &OpenInode, rule: AccessTime) {
         if self.mount.options.access_times && rule != AccessTime::Never && !file.inode.is_past() {
             self.mount
                 .access_times
@@ -140,6 +141,7 @@ impl<C: Cluster> Filesystem<C> {
     /// # Errors
     /// [`FsError::Stale`] if the file has another version; versions are never mixed. [`FsError::Io`] if no
     /// node has a chunk that the file references.
+    #[quorumfs_macros::compiled_once]
     pub async fn read_version(
         &self,
         handle: Handle,
@@ -161,6 +163,7 @@ impl<C: Cluster> Filesystem<C> {
     /// # Errors
     /// [`FsError::NotPermitted`] if the handle is not open for writing; [`FsError::FileTooLarge`]; the
     /// failure of a commit of earlier writes.
+    #[quorumfs_macros::compiled_once]
     pub async fn write(
         &self,
         handle: Handle,
@@ -249,13 +252,14 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Called before the reply to a write of `range` that has failed, whose bytes the kernel must not show.
+    #[quorumfs_macros::compiled_once]
     pub async fn forget_failed_write(&self, inode: InodeNumber, range: Range<u64>) {
         self.pages.drop_unwritten(inode, range).await;
     }
 
     /// Called before the reply to a write up to `end`, from which the kernel concludes that the file has this
     /// length.
-    async fn prepare_reply(&self, file: &OpenFile<Put<C>>, position: WritePosition, end: u64, order: Order) {
+    async fn prepare_reply(&self, file: &OpenFile<Put>, position: WritePosition, end: u64, order: Order) {
         if file.flags.append {
             // The write bypassed the page cache, so the kernel holds no page lock until the reply.
             return match position {
@@ -280,6 +284,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Buffers pages that applications modified through a shared mapping. The kernel writes them back with
     /// any handle of the file, even one with O_APPEND, and after any close. Never extends the file: bytes
     /// beyond its end were truncated meanwhile.
+    #[quorumfs_macros::compiled_once]
     pub async fn write_pages(&self, handle: Handle, offset: u64, mut data: Bytes) -> Result<u32, FsError> {
         let file = self.locks.file_of_request(handle)?;
         let length = u32::try_from(data.len()).map_err(|_| FsError::InvalidArgument)?;
@@ -304,6 +309,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Commits a write if the mount has `sync` or the file's current `flags` require it, unless the kernel
     /// will send an fsync itself.
+    #[quorumfs_macros::compiled_once]
     pub async fn sync_after_write(
         &self,
         handle: Handle,
@@ -341,6 +347,7 @@ impl<C: Cluster> Filesystem<C> {
     /// # Errors
     /// [`FsError::NotPermitted`] if the handle is not open for writing; [`FsError::FileTooLarge`];
     /// [`FsError::NoSpace`]; [`FsError::QuotaExceeded`].
+    #[quorumfs_macros::compiled_once]
     pub async fn allocate(
         &self,
         handle: Handle,
@@ -385,13 +392,13 @@ impl<C: Cluster> Filesystem<C> {
     /// reserves nothing, so only the attributes change.
     async fn defer_announcement(
         &self,
-        file: &OpenInode<C>,
+        file: &OpenInode,
         range: FileRange,
         how: Allocation,
         privileges: Privileges,
     ) -> Result<bool, FsError> {
         let end = range.end()?;
-        let is_idle = |state: &InodeState<Put<C>>| {
+        let is_idle = |state: &InodeState<Put>| {
             let inside = range.offset..end.min(state.size());
             (!how.extends || end <= state.size()) && (inside.is_empty() || state.is_allocated(inside))
         };
@@ -408,7 +415,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Defers what a call does that changes neither the data nor the size of `file`, and returns the new
     /// attributes. They show whether the caller has judged by an outdated size.
-    pub(super) fn defer_touch(&self, file: &OpenInode<C>, privileges: Privileges) -> Option<Attributes> {
+    pub(super) fn defer_touch(&self, file: &OpenInode, privileges: Privileges) -> Option<Attributes> {
         let changes = AttributeChanges {
             mtime: Some(SetTime::Now),
             privileges: Some(privileges),
@@ -428,6 +435,7 @@ impl<C: Cluster> Filesystem<C> {
     /// # Errors
     /// As [`Filesystem::allocate`]; [`FsError::NotSupported`] if reading and writing is quicker;
     /// [`FsError::InvalidArgument`] if the ranges overlap.
+    #[quorumfs_macros::compiled_once]
     pub async fn copy_range(
         &self,
         from: Handle,
@@ -476,7 +484,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Sends `operation`, which changes `file`, and returns how many bytes of its range it has processed.
-    async fn process(&self, file: &OpenFile<Put<C>>, operation: Operation) -> Result<u64, FsError> {
+    async fn process(&self, file: &OpenFile<Put>, operation: Operation) -> Result<u64, FsError> {
         let outcome = self
             .committer
             .commit_with(
@@ -501,6 +509,7 @@ impl<C: Cluster> Filesystem<C> {
     ///
     /// # Errors
     /// [`FsError::BeyondEnd`] if there is none, or `from` is not in the file.
+    #[quorumfs_macros::compiled_once]
     pub async fn seek(&self, handle: Handle, from: u64, sought: Sought) -> Result<u64, FsError> {
         let open_inode = &self.locks.file_of_request(handle)?.open_inode;
         // A failure is recorded for the handles.

@@ -9,13 +9,13 @@ use futures::future::join_all;
 use quorumfs_proto::InodeNumber;
 
 use super::Filesystem;
+use crate::OpenInode;
 use crate::mount::access_times::is_outdated;
-use crate::{Cluster, OpenInode};
 
 /// The maximum number of queries per call. Further files take turns.
 const QUERIES_MAX: usize = 64;
 
-impl<C: Cluster> Filesystem<C> {
+impl Filesystem {
     /// Gives the kernel the sizes of the files that are open for reading and may have grown, beginning after
     /// the inode `last`. Such a file counts as read once a day.
     pub(super) async fn follow_open_files(&self, last: &mut u64) {
@@ -54,7 +54,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Whether this mount is changing `file`, so that a query would only hasten its commits.
-    fn is_writing(&self, file: &OpenInode<C>) -> bool {
+    fn is_writing(&self, file: &OpenInode) -> bool {
         !file.is_clean()
             || self.mount.cluster.write_lease(file.inode).is_some()
             || self.mount.leases.lock().queue.changes(file.inode)

@@ -14,7 +14,6 @@ use quorumfs_proto::{
 };
 
 use super::Filesystem;
-use crate::Cluster;
 use crate::state::failures::ReportedBy;
 use crate::state::queue::Deferral;
 use crate::state::recent_lookups::ThreadId;
@@ -32,21 +31,21 @@ pub struct MovedDirectories {
 
 /// A directory or file that is filled before it is linked, so that it appears atomically. It is removed on
 /// drop unless it was linked.
-pub struct Detached<C: Cluster> {
-    filesystem: Arc<Filesystem<C>>,
+pub struct Detached {
+    filesystem: Arc<Filesystem>,
     /// The inode number.
     pub inode: InodeNumber,
     has_name: bool,
 }
 
-impl<C: Cluster> Detached<C> {
+impl Detached {
     /// Records that a command has linked the inode.
     pub fn named(mut self) {
         self.has_name = true;
     }
 }
 
-impl<C: Cluster> Drop for Detached<C> {
+impl Drop for Detached {
     fn drop(&mut self) {
         let unlinked = &self.filesystem.mount.unlinked;
         if !self.has_name {
@@ -57,8 +56,9 @@ impl<C: Cluster> Drop for Detached<C> {
     }
 }
 
-impl<C: Cluster> Filesystem<C> {
+impl Filesystem {
     /// Looks up `name` in `parent`. Supports "." and ".." in every existing directory.
+    #[quorumfs_macros::compiled_once]
     pub async fn lookup(&self, parent: InodeNumber, name: &[u8]) -> Result<Attributes, FsError> {
         match name {
             b"." => Box::pin(self.identify(parent)).await,
@@ -100,6 +100,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Looks up `path` below the mounted directory. Does not follow symbolic links.
+    #[quorumfs_macros::compiled_once]
     pub async fn resolve(&self, path: &[Name]) -> Result<Attributes, FsError> {
         let attributes = {
             let _pending = self.mount.unlinked.begin_call();
@@ -112,6 +113,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Like [`Filesystem::lookup`], for a thread that may just have failed to create the file because it
     /// exists.
+    #[quorumfs_macros::compiled_once]
     pub async fn lookup_for(
         &self,
         caller: ThreadId,
@@ -126,6 +128,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Creates a directory, a special file or a symbolic link, provided that `conditions`
     /// ([`Operation::Require`]) hold. `umask` applies as in [`crate::NewFile`].
+    #[quorumfs_macros::compiled_once]
     pub async fn make_node(
         &self,
         parent: InodeNumber,
@@ -157,12 +160,14 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Returns the target of a symbolic link.
+    #[quorumfs_macros::compiled_once]
     pub async fn read_link(&self, inode: InodeNumber) -> Result<SymlinkTarget, FsError> {
         self.metadata.ask(Query::read_link(inode)).await
     }
 
     /// Creates a hard link, or gives an O_TMPFILE file its first name. The file's dirty data is committed no
     /// later than the link.
+    #[quorumfs_macros::compiled_once]
     pub async fn link(
         &self,
         inode: InodeNumber,
@@ -203,6 +208,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Removes the name of a file.
+    #[quorumfs_macros::compiled_once]
     pub async fn unlink(&self, parent: InodeNumber, name: &[u8]) -> Result<(), FsError> {
         self.remove(Operation::Unlink {
             parent: Target::Inode(parent),
@@ -213,6 +219,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Removes an empty directory.
+    #[quorumfs_macros::compiled_once]
     pub async fn remove_directory(&self, parent: InodeNumber, name: &[u8]) -> Result<(), FsError> {
         self.remove(Operation::RemoveDirectory {
             parent: Target::Inode(parent),
@@ -227,6 +234,7 @@ impl<C: Cluster> Filesystem<C> {
     /// # Errors
     /// The error with which a file has lost data, if it would replace another before an `fsync` has reported
     /// that.
+    #[quorumfs_macros::compiled_once]
     pub async fn rename(
         &self,
         from_parent: InodeNumber,
@@ -362,6 +370,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Applies `operations` atomically; they may include conditions ([`Operation::Require`]). If one fails,
     /// none takes effect.
+    #[quorumfs_macros::compiled_once]
     pub async fn apply_atomically(&self, operations: Vec<Operation>) -> Result<Outcome, FsError> {
         let _pending = self.mount.unlinked.begin_call();
         let outcome = self.metadata.mutate_all(Command::of(operations), &[]).await?;
@@ -374,7 +383,7 @@ impl<C: Cluster> Filesystem<C> {
         self: &Arc<Self>,
         parent: InodeNumber,
         inode: NewInode,
-    ) -> Result<Detached<C>, FsError> {
+    ) -> Result<Detached, FsError> {
         let create = Operation::CreateDetached {
             parent: Target::Inode(parent),
             inode,
@@ -384,10 +393,11 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Applies `operations`, which create and fill unnamed inodes, and returns those inodes in order.
+    #[quorumfs_macros::compiled_once]
     pub async fn apply_detached(
         self: &Arc<Self>,
         operations: Vec<Operation>,
-    ) -> Result<(Outcome, Vec<Detached<C>>), FsError> {
+    ) -> Result<(Outcome, Vec<Detached>), FsError> {
         let _pending = self.mount.unlinked.begin_call();
         let outcome = self.metadata.mutate_all(Command::of(operations), &[]).await?;
         let mut made = Vec::new();
@@ -405,6 +415,7 @@ impl<C: Cluster> Filesystem<C> {
     }
 
     /// Returns the WebDAV locks that affect `path`, which starts at the root.
+    #[quorumfs_macros::compiled_once]
     pub async fn path_locks(&self, path: Vec<Name>) -> Result<Vec<LockedPath>, FsError> {
         self.metadata.ask(Query::path_locks(path)).await
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::command::{AttributeChanges, IfExists, NewInode, NewKind, Target};
 use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::object::{ObjectDetail, ObjectLookup};
@@ -20,7 +21,7 @@ use crate::state::buffer::Scope;
 use crate::state::queue::Deferral;
 use crate::state::recent_lookups::ThreadId;
 use crate::write::send::entry_of;
-use crate::{Cluster, Durability, OpenInode, Put};
+use crate::{Durability, OpenInode, Put};
 
 /// Maximum number of lookups of an object that is replaced and released each time before the reply arrives.
 const OBJECT_LOOKUPS_MAX: u32 = 16;
@@ -65,9 +66,10 @@ impl NewFile {
     }
 }
 
-impl<C: Cluster> Filesystem<C> {
+impl Filesystem {
     /// Like [`Filesystem::open`], for a thread that may just have failed to create the file because it
     /// exists.
+    #[quorumfs_macros::compiled_once]
     pub async fn open_for(
         &self,
         caller: ThreadId,
@@ -83,6 +85,7 @@ impl<C: Cluster> Filesystem<C> {
     /// # Errors
     /// [`FsError::IsDirectory`]; [`FsError::InvalidArgument`] for other inodes that are not files;
     /// [`FsError::Stale`] if the inode is unlinked and not kept for this mount.
+    #[quorumfs_macros::compiled_once]
     pub async fn open(&self, inode: InodeNumber, flags: OpenFlags) -> Result<Opened, FsError> {
         if flags.write && inode.is_past() {
             return Err(FsError::ReadOnly);
@@ -105,6 +108,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Looks up a path for S3. If it leads to a regular file, opens that file for reading without a second
     /// query.
+    #[quorumfs_macros::compiled_once]
     pub async fn open_object(
         &self,
         from: InodeNumber,
@@ -156,7 +160,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Returns the id of the page drop that must happen first, if any.
     async fn open_acquired(
         &self,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         flags: OpenFlags,
     ) -> Result<Option<DropId>, FsError> {
         if self.mount.recent_lookups.is_doubted(open_inode.inode) {
@@ -217,7 +221,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Keeps a new write handle from sharing the fate of older ones, and from committing what they have left
     /// in the buffer or in the kernel's pages.
-    async fn clear_absence(&self, open_inode: &OpenInode<C>, process: u32) -> Result<(), FsError> {
+    async fn clear_absence(&self, open_inode: &OpenInode, process: u32) -> Result<(), FsError> {
         if open_inode.is_frozen() {
             Box::pin(interruptible(self.mount.validate())).await?;
         }
@@ -248,7 +252,7 @@ impl<C: Cluster> Filesystem<C> {
             .map(drop)
     }
 
-    fn opened(&self, open_inode: OpenInode<C>, flags: OpenFlags, drop_id: Option<DropId>) -> Opened {
+    fn opened(&self, open_inode: OpenInode, flags: OpenFlags, drop_id: Option<DropId>) -> Opened {
         {
             let mut state = open_inode.state.lock();
             let size = state.size();
@@ -281,6 +285,7 @@ impl<C: Cluster> Filesystem<C> {
     /// exclusive, otherwise [`FsError::Stale`], because the kernel has only permitted a creation and nothing
     /// has checked whether the application may open or truncate the existing file. The kernel then repeats
     /// the lookup as `caller`, receives the file found here ([`Filesystem::lookup_for`]), and sends an open.
+    #[quorumfs_macros::compiled_once]
     pub async fn create_for(
         &self,
         caller: ThreadId,
@@ -366,6 +371,7 @@ impl<C: Cluster> Filesystem<C> {
     /// # Errors
     /// The failure of this commit, or of an earlier one that no `fsync` of this handle has reported
     /// ([`crate::state::failures`]).
+    #[quorumfs_macros::compiled_once]
     pub async fn flush(&self, handle: Handle) -> Result<(), FsError> {
         let file = self.locks.file_of_request(handle)?;
         let open_inode = &file.open_inode;
@@ -395,6 +401,7 @@ impl<C: Cluster> Filesystem<C> {
     ///
     /// # Errors
     /// The failure of this commit or of an earlier one that has not been reported to this handle.
+    #[quorumfs_macros::compiled_once]
     pub async fn fsync(&self, handle: Handle) -> Result<(), FsError> {
         let file = self.locks.file_of_request(handle)?;
         if self.mount.prefers_inline(&file.open_inode) {
@@ -418,7 +425,7 @@ impl<C: Cluster> Filesystem<C> {
     pub fn release(
         self: &Arc<Self>,
         handle: Handle,
-    ) -> impl Future<Output = Result<(), FsError>> + Send + use<C> {
+    ) -> impl Future<Output = Result<(), FsError>> + Send + use<> {
         let file = self
             .mount
             .open
@@ -428,7 +435,7 @@ impl<C: Cluster> Filesystem<C> {
         async move { filesystem.finish_release(handle, file?).await }
     }
 
-    async fn finish_release(&self, handle: Handle, file: Arc<OpenFile<Put<C>>>) -> Result<(), FsError> {
+    async fn finish_release(&self, handle: Handle, file: Arc<OpenFile<Put>>) -> Result<(), FsError> {
         if !self.mount.dirty.is_empty() && self.mount.tenures.current().is_some() {
             self.mount.open.keep_closed(&file);
         }

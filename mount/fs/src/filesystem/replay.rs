@@ -33,12 +33,13 @@ const PREDECESSOR_WAIT: Duration = Duration::from_secs(15);
 
 const FENCED: &str = "an administrator has fenced their mount";
 
-impl Filesystem<Client> {
+impl Filesystem {
     /// Commits the saved queues of the earlier mounts in this one's place, oldest first, with clients that
     /// have these `options`. Returns when that is done, or when a queue must wait, for example for space. The
     /// work then continues in the background.
     ///
     /// This filesystem must exist meanwhile, because the leader asks every mount about late removals.
+    #[quorumfs_macros::compiled_once]
     pub async fn replay_saved_queues(&self, options: ClientOptions) {
         let own = &self.mount.options;
         if let Some(saving) = own.saving.clone() {
@@ -196,7 +197,7 @@ async fn replay(
             let write_back = Arc::clone(write_back);
             blocking(move || write_back.refuse_save(reason)).await?;
         }
-        None => write_back.return_with(contents).await?,
+        None => write_back.return_with(&client, contents).await?,
     }
     while write_back.has_save() {
         // Rejections are logged, and show in the cluster's status.
@@ -226,6 +227,7 @@ pub struct RecoveredQueue {
 
 /// Stores the data of the saved queue in `path` among the recovered files that `client` can reach, and then
 /// removes the queue, unless some of its data is damaged.
+#[quorumfs_macros::compiled_once]
 pub async fn recover_saved_queue(path: &Path, client: Client) -> anyhow::Result<RecoveredQueue> {
     let (directory, reading) = match open(path).await {
         Ok(opened) => opened.context("it is no saved queue; `quorumfs status` lists them")?,

@@ -10,7 +10,7 @@ use quorumfs_proto::FsError;
 
 use super::Filesystem;
 use crate::call_time::Awaited;
-use crate::{Cluster, Safety, spawn_commit};
+use crate::{Safety, spawn_commit};
 
 /// A commit that makes no progress for this time is not waited for. An election takes much less.
 const STALL_TIME: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ impl CommitProgress {
     }
 }
 
-impl<C: Cluster> Filesystem<C> {
+impl Filesystem {
     /// Says that no call may succeed any more, so that the next commit or save has all accepted changes.
     pub fn disconnect(&self) {
         self.is_disconnected.store(true, SeqCst);
@@ -48,6 +48,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Commits all accepted changes. If that fails, stalls or takes longer than `limit`, it saves them on the
     /// local disk instead, and the commit goes on. Failures are left to `fsync` and to the unmount.
+    #[quorumfs_macros::compiled_once]
     pub async fn commit_or_save(self: &Arc<Self>, limit: Duration) -> Safety {
         let safety = self.write_back.safety();
         if safety != Safety::InMemory {
@@ -84,6 +85,7 @@ impl<C: Cluster> Filesystem<C> {
     /// Like [`Filesystem::commit_or_save`], but if neither works, waits for the cluster or for space on the
     /// local disk. Fails if the cluster then rejects a change, or after the timeout of calls. It is
     /// safe to drop.
+    #[quorumfs_macros::compiled_once]
     pub async fn make_safe(self: &Arc<Self>, limit: Duration) -> Result<(), FsError> {
         if self.commit_or_save(limit).await != Safety::InMemory {
             return Ok(());

@@ -21,7 +21,6 @@ use quorumfs_proto::{
 
 use super::Filesystem;
 use super::open::{NewFile, Opened};
-use crate::Cluster;
 use crate::handles::Handle;
 use crate::kernel::interrupt::{check_interrupted, interruptible};
 use crate::kernel::open_flags::OpenFlags;
@@ -139,11 +138,12 @@ impl Destination {
     }
 }
 
-impl<C: Cluster> Filesystem<C> {
+impl Filesystem {
     /// Creates a file without a name and opens it (O_TMPFILE). The file inherits the default ACL and the
     /// setgid group of `parent`. The quotas of `parent` limit it together with their other files that have no
     /// name. It is freed after its last close, or when the session ends, unless [`Filesystem::link`] has
     /// given it a name.
+    #[quorumfs_macros::compiled_once]
     pub async fn tmpfile(
         &self,
         parent: InodeNumber,
@@ -176,12 +176,14 @@ impl<C: Cluster> Filesystem<C> {
     /// Creates a file without a name and opens it for reading and writing. It is removed with its last handle
     /// unless it is linked before. No quota applies until then, which suits a copy that only shares existing
     /// data. The command ends with `then`.
+    #[quorumfs_macros::compiled_once]
     pub async fn create_unnamed(&self, new: NewFile, then: &[Operation]) -> Result<Handle, FsError> {
         let inode = new_inode(NewKind::File, new);
         self.open_unnamed(Operation::CreateUnlinked { inode }, then).await
     }
 
     /// Like [`Filesystem::create_unnamed`], but the quotas of `directory` limit the file while it is written.
+    #[quorumfs_macros::compiled_once]
     pub async fn create_unnamed_in(&self, directory: InodeNumber, new: NewFile) -> Result<Handle, FsError> {
         let create = Operation::CreateDetached {
             parent: Target::Inode(directory),
@@ -209,6 +211,7 @@ impl<C: Cluster> Filesystem<C> {
     /// # Errors
     /// If the destination is invalid, the data is kept and the file can be linked elsewhere. If earlier data
     /// was lost, this and every later call return the error of that commit.
+    #[quorumfs_macros::compiled_once]
     pub async fn link_into(
         &self,
         handle: Handle,
@@ -258,6 +261,7 @@ impl<C: Cluster> Filesystem<C> {
     ///
     /// # Errors
     /// [`FsError::FileTooLarge`], or the reason why the destination is invalid.
+    #[quorumfs_macros::compiled_once]
     pub async fn store(
         &self,
         new: NewFile,
@@ -307,7 +311,7 @@ impl<C: Cluster> Filesystem<C> {
 
     /// Starts the put of written bytes that do not fill a chunk. Returns a future that completes when the put
     /// of the file's latest chunk has ended, even if it has failed.
-    pub fn put_written(&self, handle: Handle) -> Result<impl Future<Output = ()> + Send + use<C>, FsError> {
+    pub fn put_written(&self, handle: Handle) -> Result<impl Future<Output = ()> + Send + use<>, FsError> {
         let file = self.mount.open.get(handle)?;
         let mut state = file.open_inode.state.lock();
         self.mount.dirty.put_all(&file.open_inode, &mut state);
@@ -326,7 +330,7 @@ impl<C: Cluster> Filesystem<C> {
     pub fn discard(
         self: &Arc<Self>,
         handle: Handle,
-    ) -> impl Future<Output = Result<(), FsError>> + Send + use<C> {
+    ) -> impl Future<Output = Result<(), FsError>> + Send + use<> {
         let file = self.mount.open.get(handle).inspect(|file| {
             let inode = file.open_inode.inode;
             let is_unlinked = file.open_inode.is_unlinked();

@@ -40,10 +40,10 @@ const FILE_PUTS_MAX: usize = 32;
 
 /// The uncommitted data of all files of a mount.
 #[derive(quorumfs_macros::ThreadSafe)]
-pub(crate) struct DirtyData<C: Cluster> {
-    cluster: Arc<C>,
+pub(crate) struct DirtyData {
+    cluster: Arc<dyn Cluster>,
     options: FsOptions,
-    totals: Mutex<Totals<Put<C>>>,
+    totals: Mutex<Totals<Put>>,
     freed: Notify,
     /// Wakes the worker that commits by age. Notified when a file becomes dirty, and when a change is
     /// deferred.
@@ -51,8 +51,8 @@ pub(crate) struct DirtyData<C: Cluster> {
     drain_limit: Arc<DrainLimit>,
 }
 
-impl<C: Cluster> DirtyData<C> {
-    pub(crate) fn new(cluster: Arc<C>, options: FsOptions) -> Self {
+impl DirtyData {
+    pub(crate) fn new(cluster: Arc<dyn Cluster>, options: FsOptions) -> Self {
         DirtyData {
             cluster,
             options,
@@ -70,9 +70,9 @@ impl<C: Cluster> DirtyData<C> {
     /// difference in memory.
     fn change<T>(
         &self,
-        open_inode: &OpenInode<C>,
-        state: &mut InodeState<Put<C>>,
-        change: impl FnOnce(&mut PendingWrites<Put<C>>) -> T,
+        open_inode: &OpenInode,
+        state: &mut InodeState<Put>,
+        change: impl FnOnce(&mut PendingWrites<Put>) -> T,
     ) -> T {
         let before = state.pending.footprint_bytes();
         let result = change(&mut state.pending);
@@ -100,7 +100,7 @@ impl<C: Cluster> DirtyData<C> {
     }
 
     /// Returns the files with dirty bytes.
-    pub(crate) fn open_inodes(&self) -> Vec<OpenInode<C>> {
+    pub(crate) fn open_inodes(&self) -> Vec<OpenInode> {
         self.totals.lock().open_inodes.values().cloned().collect()
     }
 
@@ -117,7 +117,7 @@ impl<C: Cluster> DirtyData<C> {
     /// is none. Returns false if data that awaits space fills the buffers, because that may never leave.
     pub(crate) async fn wait_for_space(
         &self,
-        open_inode: &SharedInode<Put<C>>,
+        open_inode: &SharedInode<Put>,
         write_back_all: impl Fn(),
     ) -> bool {
         let kept = self.options.dirty_bytes_max / RESERVE_DIVISOR;
@@ -128,7 +128,7 @@ impl<C: Cluster> DirtyData<C> {
             if self.bytes() + if is_large { kept } else { 0 } < self.options.dirty_bytes_max {
                 return true;
             }
-            let awaiting_bytes = |open_inode: &OpenInode<C>| {
+            let awaiting_bytes = |open_inode: &OpenInode| {
                 let pending = &open_inode.state.lock().pending;
                 pending.awaiting_space().map_or(0, |_| pending.footprint_bytes())
             };
@@ -148,8 +148,8 @@ impl<C: Cluster> DirtyData<C> {
     /// full chunks.
     pub(crate) fn add_to_buffer(
         &self,
-        open_inode: &OpenInode<C>,
-        state: &mut InodeState<Put<C>>,
+        open_inode: &OpenInode,
+        state: &mut InodeState<Put>,
         offset: u64,
         data: Bytes,
         privileges: Privileges,
@@ -164,8 +164,8 @@ impl<C: Cluster> DirtyData<C> {
     /// Adds a truncation to the buffer of `open_inode`, whose locked state is `state`.
     pub(crate) fn truncate(
         &self,
-        open_inode: &OpenInode<C>,
-        state: &mut InodeState<Put<C>>,
+        open_inode: &OpenInode,
+        state: &mut InodeState<Put>,
         privileges: Privileges,
         name: Option<(InodeNumber, Name)>,
     ) {
@@ -183,7 +183,7 @@ impl<C: Cluster> DirtyData<C> {
     /// See [`PendingWrites::hold_append`].
     pub(crate) fn hold_append(
         &self,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         first: Bytes,
         privileges: Privileges,
         expects_more: bool,
@@ -194,12 +194,7 @@ impl<C: Cluster> DirtyData<C> {
     }
 
     /// See [`PendingWrites::join_append`].
-    pub(crate) fn join_append(
-        &self,
-        open_inode: &OpenInode<C>,
-        data: &Bytes,
-        privileges: Privileges,
-    ) -> bool {
+    pub(crate) fn join_append(&self, open_inode: &OpenInode, data: &Bytes, privileges: Privileges) -> bool {
         let mut state = open_inode.state.lock();
         let committed = state.committed_size();
         open_inode.append_closed.notify_waiters();
@@ -209,13 +204,13 @@ impl<C: Cluster> DirtyData<C> {
     }
 
     /// Records that later writes may exceed a quota. Seals the earlier data, which must not wait with them.
-    pub(crate) fn end_admission(&self, open_inode: &OpenInode<C>, state: &mut InodeState<Put<C>>) {
+    pub(crate) fn end_admission(&self, open_inode: &OpenInode, state: &mut InodeState<Put>) {
         self.put_all(open_inode, state);
         state.pending.end_admission();
     }
 
     /// Seals the bytes of `scope`; returns the sequence of the last pack to commit.
-    pub(crate) fn seal(&self, open_inode: &OpenInode<C>, scope: Scope) -> u64 {
+    pub(crate) fn seal(&self, open_inode: &OpenInode, scope: Scope) -> u64 {
         let mut state = open_inode.state.lock();
         match scope {
             Scope::Everything => self.seal_locked(open_inode, &mut state),
@@ -224,27 +219,27 @@ impl<C: Cluster> DirtyData<C> {
     }
 
     /// Like [`DirtyData::seal`], for all bytes. `state` is the locked state of `open_inode`.
-    pub(crate) fn seal_locked(&self, open_inode: &OpenInode<C>, state: &mut InodeState<Put<C>>) -> u64 {
+    pub(crate) fn seal_locked(&self, open_inode: &OpenInode, state: &mut InodeState<Put>) -> u64 {
         self.put_all(open_inode, state);
         state.pending.commit_now();
         state.pending.buffer().last_sequence()
     }
 
     /// Seals all bytes and starts their puts, although no commit follows.
-    pub(crate) fn put_all(&self, open_inode: &OpenInode<C>, state: &mut InodeState<Put<C>>) {
+    pub(crate) fn put_all(&self, open_inode: &OpenInode, state: &mut InodeState<Put>) {
         let packs = self.change(open_inode, state, PendingWrites::seal);
         self.start_puts(open_inode, state, &packs);
     }
 
     /// Like [`DirtyData::put_all`], but avoids the puts if one command can carry the bytes.
-    pub(crate) fn seal_inline(&self, open_inode: &OpenInode<C>) {
+    pub(crate) fn seal_inline(&self, open_inode: &OpenInode) {
         let state = &mut *open_inode.state.lock();
         self.change(open_inode, state, PendingWrites::seal_inline);
         self.put_all(open_inode, state);
     }
 
     /// Starts the puts of these packs. Small packs are sent inside the command instead.
-    fn start_puts(&self, open_inode: &OpenInode<C>, state: &mut InodeState<Put<C>>, packs: &[Arc<Pack>]) {
+    fn start_puts(&self, open_inode: &OpenInode, state: &mut InodeState<Put>, packs: &[Arc<Pack>]) {
         for pack in packs.iter().filter(|pack| !pack.is_inline()) {
             let cluster = Arc::clone(&self.cluster);
             let payload = pack.payload.clone();
@@ -275,30 +270,25 @@ impl<C: Cluster> DirtyData<C> {
                 }
                 Ok(chunk)
             };
-            let put: Put<C> = put.boxed().shared();
+            let put: Put = put.boxed().shared();
             quorumfs_runtime::spawn(put.clone());
             state.pending.put_started(pack, put);
         }
     }
 
     /// Removes the packs up to `last` from the buffer; the caller holds the commit lock.
-    pub(crate) fn remove_packs_to(
-        &self,
-        open_inode: &OpenInode<C>,
-        state: &mut InodeState<Put<C>>,
-        last: u64,
-    ) {
+    pub(crate) fn remove_packs_to(&self, open_inode: &OpenInode, state: &mut InodeState<Put>, last: u64) {
         self.change(open_inode, state, |pending| pending.settle(last));
     }
 
     /// Removes the held append; the caller holds the commit lock.
-    pub(crate) fn remove_append(&self, open_inode: &OpenInode<C>, state: &mut InodeState<Put<C>>) {
+    pub(crate) fn remove_append(&self, open_inode: &OpenInode, state: &mut InodeState<Put>) {
         self.change(open_inode, state, PendingWrites::settle_append);
     }
 
     /// Keeps the data of `open_inode`, which could not be stored because of `error`, for later attempts. The
     /// caller holds the commit lock.
-    pub(crate) fn keep_awaiting_space(&self, open_inode: &OpenInode<C>, error: FsError) {
+    pub(crate) fn keep_awaiting_space(&self, open_inode: &OpenInode, error: FsError) {
         let mut state = open_inode.state.lock();
         if state.pending.awaiting_space().is_none() {
             tracing::warn!(inode = %open_inode.inode, %error, "cannot store written data; this mount keeps it and retries. Free space, or delete the file");
@@ -313,7 +303,7 @@ impl<C: Cluster> DirtyData<C> {
 
     /// Seals all data of `open_inode` for the recovery directory, and returns the last pack. The caller holds
     /// the commit lock.
-    pub(crate) fn seal_for_recovery(&self, open_inode: &OpenInode<C>) -> u64 {
+    pub(crate) fn seal_for_recovery(&self, open_inode: &OpenInode) -> u64 {
         let state = &mut *open_inode.state.lock();
         let end = state.size_written_over();
         self.change(open_inode, state, |pending| {
@@ -324,14 +314,14 @@ impl<C: Cluster> DirtyData<C> {
     }
 
     /// See [`PendingWrites::restore`].
-    pub(crate) fn restore(&self, open_inode: &OpenInode<C>, saved: &SavedData, remainder: &Remainder) {
+    pub(crate) fn restore(&self, open_inode: &OpenInode, saved: &SavedData, remainder: &Remainder) {
         self.change(open_inode, &mut open_inode.state.lock(), |pending| {
             pending.restore(saved, remainder)
         });
     }
 
     /// Removes all pending data; the caller holds the commit lock.
-    pub(crate) fn remove_all(&self, open_inode: &OpenInode<C>, state: &mut InodeState<Put<C>>) {
+    pub(crate) fn remove_all(&self, open_inode: &OpenInode, state: &mut InodeState<Put>) {
         self.change(open_inode, state, |pending| {
             pending.seal();
             pending.settle(pending.buffer().last_sequence());

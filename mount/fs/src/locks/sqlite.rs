@@ -35,9 +35,10 @@ const HOST_OWNER: LockOwner = LockOwner::OpenFile(NO_HANDLE);
 /// Minimum time between warnings about one file. SQLite retries many times a second.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-impl<C: Cluster> FileLocks<C> {
+impl FileLocks {
     /// Like [`FileLocks::lock`], but refuses SQLite's locks on a database that another mount uses in WAL
     /// mode. `place` is the file's directory and name, if known.
+    #[quorumfs_macros::compiled_once]
     pub async fn lock_named(
         self: &Arc<Self>,
         handle: Handle,
@@ -73,6 +74,7 @@ impl<C: Cluster> FileLocks<C> {
     /// Like [`FileLocks::find_lock`], but shows another mount's use of an index as exclusive. SQLite trusts
     /// an index on which it has seen a shared lock, and would go on with a stale one if that mount's session
     /// ended just then.
+    #[quorumfs_macros::compiled_once]
     pub async fn find_lock_named(
         self: &Arc<Self>,
         handle: Handle,

@@ -7,9 +7,8 @@ use quorumfs_proto::rules::xattrs::inherit;
 use quorumfs_proto::{Acl, AclKind, Attributes, FsError, InodeNumber, Operation, Query};
 
 use super::Metadata;
-use crate::Cluster;
 
-impl<C: Cluster> Metadata<C> {
+impl Metadata {
     /// Sets the mode of a new `inode` in `parent`. Returns the operations that set its inherited ACLs; they
     /// assume that the creation is the first operation of their command.
     pub(crate) async fn inherit_permissions(
@@ -48,6 +47,7 @@ impl<C: Cluster> Metadata<C> {
     }
 
     /// Returns the default ACL of `directory`, or `None` if it has none or no longer exists.
+    #[quorumfs_macros::compiled_once]
     pub async fn default_acl(&self, directory: InodeNumber) -> Result<Option<Acl>, FsError> {
         // Most directories have no ACL, which their cached attributes show.
         match self.attributes(directory).await {

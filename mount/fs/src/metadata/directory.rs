@@ -23,7 +23,6 @@ use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Query};
 
-use crate::Cluster;
 use crate::handles::Handle;
 use crate::metadata::Metadata;
 use crate::mount::Mount;
@@ -114,18 +113,18 @@ impl OpenDirectory {
 }
 
 /// Lists directories, and owns their handles.
-pub struct Directories<C: Cluster> {
-    mount: Arc<Mount<C>>,
-    metadata: Arc<Metadata<C>>,
-    pages: Arc<KernelPages<C>>,
+pub struct Directories {
+    mount: Arc<Mount>,
+    metadata: Arc<Metadata>,
+    pages: Arc<KernelPages>,
     /// The last handle, and the open directories. The kernel's limits on file descriptors bound their number.
     table: Mutex<(Handle, HashMap<Handle, Arc<OpenDirectory>>)>,
     /// Handles with a cached page; the newest page last.
     with_page: Mutex<VecDeque<Handle>>,
 }
 
-impl<C: Cluster> Directories<C> {
-    pub(crate) fn new(mount: Arc<Mount<C>>, metadata: Arc<Metadata<C>>, pages: Arc<KernelPages<C>>) -> Self {
+impl Directories {
+    pub(crate) fn new(mount: Arc<Mount>, metadata: Arc<Metadata>, pages: Arc<KernelPages>) -> Self {
         Directories {
             metadata,
             pages,
@@ -139,6 +138,7 @@ impl<C: Cluster> Directories<C> {
     ///
     /// # Errors
     /// [`FsError::NotDirectory`].
+    #[quorumfs_macros::compiled_once]
     pub async fn open_directory(&self, inode: InodeNumber) -> Result<Handle, FsError> {
         // The root is known to be a directory, and `df DIRECTORY` opens it even during an outage.
         let parent = if inode == self.mount.options.root {
@@ -168,6 +168,7 @@ impl<C: Cluster> Directories<C> {
     ///
     /// # Errors
     /// [`FsError::InvalidArgument`] if the first entry does not fit.
+    #[quorumfs_macros::compiled_once]
     pub async fn read_directory(
         &self,
         handle: Handle,
@@ -294,6 +295,7 @@ impl<C: Cluster> Directories<C> {
 
     /// Returns a page of a directory without a handle: entries with attributes, after the cookie `after` (0:
     /// from the start). Uncommitted writes of this mount are not included.
+    #[quorumfs_macros::compiled_once]
     pub async fn list_directory(&self, inode: InodeNumber, after: u64) -> Result<DirectoryPage, FsError> {
         let detail = EntryDetail::Attributes;
         self.metadata

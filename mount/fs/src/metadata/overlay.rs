@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::command::NewInode;
 use quorumfs_proto::query::{DirectoryEntry, DirectoryPage, EntryDetail, ExtentsPage, Reply};
 use quorumfs_proto::rules::Entry;
@@ -17,12 +18,12 @@ use crate::Cluster;
 use crate::state::queue::Change;
 
 /// The queued changes of names and attributes, oldest first.
-pub(super) struct Overlay<'a, C> {
-    pub(super) cluster: &'a C,
+pub(super) struct Overlay<'a> {
+    pub(super) cluster: &'a dyn Cluster,
     pub(super) changes: Vec<Arc<Change>>,
 }
 
-impl<C: Cluster> Overlay<'_, C> {
+impl Overlay<'_> {
     pub(super) async fn answer(&self, query: &Query) -> Result<Reply, FsError> {
         let created = query.subject().and_then(|inode| self.creation(inode));
         if let Some(answer) = self.answer_from_extras(query) {

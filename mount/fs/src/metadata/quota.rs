@@ -6,13 +6,13 @@
 use std::time::{Duration, Instant};
 
 use futures::future::{FutureExt as _, join};
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::query::Space;
 use quorumfs_proto::quota::Quota;
 use quorumfs_proto::{FsError, InodeNumber, Query};
 
 use super::Metadata;
-use crate::Cluster;
 use crate::kernel::interrupt::interruptible;
 use crate::state::queue::Entry;
 
@@ -26,7 +26,7 @@ pub(super) struct RecentSpace {
     quotas: Vec<Quota>,
 }
 
-impl<C: Cluster> Metadata<C> {
+impl Metadata {
     /// Returns the space that is free for `inode` once the deferred changes are committed.
     pub(crate) async fn free_space(&self, inode: InodeNumber) -> Result<FreeSpace, FsError> {
         let basis = {

@@ -6,7 +6,6 @@ use std::sync::{Arc, OnceLock};
 
 use quorumfs_proto::{InodeNumber, Operation};
 
-use crate::Cluster;
 use crate::metadata::Metadata;
 use crate::mount::Mount;
 use crate::state::unlinked::UnlinkedBy;
@@ -26,14 +25,14 @@ pub trait KernelInodes: Send + Sync {
 }
 
 /// Releases unlinked inodes once nothing on this mount uses them.
-pub(crate) struct Reclaimer<C: Cluster> {
-    mount: Arc<Mount<C>>,
-    metadata: Arc<Metadata<C>>,
+pub(crate) struct Reclaimer {
+    mount: Arc<Mount>,
+    metadata: Arc<Metadata>,
     kernel: OnceLock<Arc<dyn KernelInodes>>,
 }
 
-impl<C: Cluster> Reclaimer<C> {
-    pub(crate) fn new(mount: Arc<Mount<C>>, metadata: Arc<Metadata<C>>) -> Self {
+impl Reclaimer {
+    pub(crate) fn new(mount: Arc<Mount>, metadata: Arc<Metadata>) -> Self {
         Reclaimer {
             metadata,
             kernel: OnceLock::default(),

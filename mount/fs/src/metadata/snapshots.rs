@@ -8,20 +8,19 @@ use quorumfs_proto::permissions::{READ, SEARCH};
 use quorumfs_proto::snapshot::{EMPTY_LIST_LINKS, Snapshot, SnapshotAction, SnapshotId, UnfinishedMount};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Query};
 
-use crate::Cluster;
 use crate::metadata::Metadata;
 use crate::mount::Mount;
 
 /// Resolves paths into snapshots, checks access to them, and creates and deletes them.
-pub struct Snapshots<C: Cluster> {
-    mount: Arc<Mount<C>>,
-    metadata: Arc<Metadata<C>>,
+pub struct Snapshots {
+    mount: Arc<Mount>,
+    metadata: Arc<Metadata>,
     /// Whether the mount has a mount token.
     is_confined: bool,
 }
 
-impl<C: Cluster> Snapshots<C> {
-    pub(crate) fn new(mount: Arc<Mount<C>>, metadata: Arc<Metadata<C>>) -> Self {
+impl Snapshots {
+    pub(crate) fn new(mount: Arc<Mount>, metadata: Arc<Metadata>) -> Self {
         Snapshots {
             metadata,
             is_confined: mount.cluster.scope().is_some(),
@@ -127,6 +126,7 @@ impl<C: Cluster> Snapshots<C> {
     /// otherwise the one that now has its name. `place` is that name, with the successor of its directory.
     ///
     /// If it is a directory that has moved, its new ancestors follow it in the result.
+    #[quorumfs_macros::compiled_once]
     pub async fn successor(
         &self,
         past: InodeNumber,
@@ -212,6 +212,7 @@ impl<C: Cluster> Snapshots<C> {
     /// Fails with [`FsError::AccessDenied`] for a privileged executable in a snapshot, which may have been
     /// removed because of a security hole. Its mode is left unchanged, so that copies and backups preserve
     /// it.
+    #[quorumfs_macros::compiled_once]
     pub async fn require_executable(&self, inode: InodeNumber) -> Result<(), FsError> {
         if !inode.is_past() {
             return Ok(());
@@ -228,17 +229,20 @@ impl<C: Cluster> Snapshots<C> {
 
     /// Changes the snapshots of the whole cluster, with the rights of a mount. Returns the one that was made
     /// or deleted.
+    #[quorumfs_macros::compiled_once]
     pub async fn change_snapshots(&self, action: SnapshotAction) -> Result<Option<Snapshot>, FsError> {
         Ok(self.change(Operation::Snapshot(action)).await?.0)
     }
 
     /// Like [`Snapshots::change_snapshots`], with the rights of an administrator.
+    #[quorumfs_macros::compiled_once]
     pub async fn administer(&self, action: SnapshotAction) -> Result<Option<Snapshot>, FsError> {
         Ok(self.administer_reporting(action).await?.0)
     }
 
     /// Like [`Snapshots::administer`], but also returns the mounts whose deferred changes a new snapshot
     /// lacks.
+    #[quorumfs_macros::compiled_once]
     pub async fn administer_reporting(
         &self,
         action: SnapshotAction,

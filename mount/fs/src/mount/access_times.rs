@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::limits::COMMAND_ACCESSED_MAX;
 use quorumfs_proto::{Attributes, Command, InodeNumber, Operation, Timestamp};
 
@@ -49,7 +50,7 @@ impl AccessTimes {
     }
 
     /// Sends the updates that are due, or `all` of them.
-    pub(crate) async fn commit(&self, cluster: &impl Cluster, all: bool) {
+    pub(crate) async fn commit(&self, cluster: &dyn Cluster, all: bool) {
         let files = self.take(if all { Duration::ZERO } else { KEPT });
         for files in files.chunks(COMMAND_ACCESSED_MAX) {
             let accessed = Operation::Accessed {

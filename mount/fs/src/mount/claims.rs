@@ -14,11 +14,10 @@ use quorumfs_client::{LockClaim, LockHolder};
 use quorumfs_proto::lock::{Lock, LockMode};
 use quorumfs_proto::{InodeNumber, SessionId};
 
-use crate::Cluster;
 use crate::mount::Mount;
 
 /// Tells the client which locks to reclaim.
-pub(crate) struct Claimant<C: Cluster>(pub Weak<Mount<C>>);
+pub(crate) struct Claimant(pub Weak<Mount>);
 
 /// How applications rely on the locks of one file.
 #[derive(Default)]
@@ -34,7 +33,7 @@ impl Reliance {
     }
 }
 
-impl<C: Cluster> LockHolder for Claimant<C> {
+impl LockHolder for Claimant {
     fn claims(&self, session: SessionId) -> Vec<LockClaim> {
         let mount = self.0.upgrade();
         mount.map_or_else(Vec::new, |mount| claims_of(&mount, session))
@@ -48,7 +47,7 @@ impl<C: Cluster> LockHolder for Claimant<C> {
 }
 
 /// Returns the locks of `session` on which applications rely.
-pub(crate) fn claims_of<C: Cluster>(mount: &Mount<C>, session: SessionId) -> Vec<LockClaim> {
+pub(crate) fn claims_of(mount: &Mount, session: SessionId) -> Vec<LockClaim> {
     let is_unlinked = |inode: &InodeNumber| mount.open.find(*inode).is_some_and(|file| file.is_unlinked());
     let (unlinked, named): (BTreeMap<_, _>, _) = locked_files(mount, session)
         .into_iter()
@@ -62,7 +61,7 @@ pub(crate) fn claims_of<C: Cluster>(mount: &Mount<C>, session: SessionId) -> Vec
 }
 
 /// Returns the files that have locks of `session`, or uncommitted data that was written under them.
-fn locked_files<C: Cluster>(mount: &Mount<C>, session: SessionId) -> BTreeMap<InodeNumber, Reliance> {
+fn locked_files(mount: &Mount, session: SessionId) -> BTreeMap<InodeNumber, Reliance> {
     let table = &mount.lock_table;
     let mut files = BTreeMap::<_, Reliance>::new();
     for (handle, inode) in table.locking_handles(session) {

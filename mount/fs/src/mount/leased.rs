@@ -18,6 +18,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorumfs_client::ClusterExt as _;
+use quorumfs_client::FreshChunk;
 use quorumfs_client::{Covered, LeaseHolder};
 use quorumfs_proto::command::{NameUse, NewKind, Target};
 use quorumfs_proto::extras::InodeExtras;
@@ -37,16 +39,16 @@ use crate::{Cluster, OpenInode};
 
 /// The cache and the write-back queue. They share a lock, so that a recall either precedes a deferred change
 /// or finds it queued. The lock is taken before the state of a file, and never held across an await.
-pub(crate) struct Leased<C: Cluster> {
+pub(crate) struct Leased {
     pub(crate) view: LeaseView,
-    pub(crate) queue: WriteBackQueue<OpenInode<C>>,
+    pub(crate) queue: WriteBackQueue<OpenInode>,
 
     pub(crate) changing: Changing,
     /// The number of commands that have ended with an unknown outcome. Each of them cleared the cache.
     undecided: u64,
 }
 
-impl<C: Cluster> Leased<C> {
+impl Leased {
     /// Whether `answer` shows an inode with queued changes. That happens if the query reached it by a name
     /// that was not cached.
     pub(crate) fn is_ahead_of(&self, answer: &Result<Reply, FsError>) -> bool {
@@ -77,17 +79,17 @@ impl Changing {
 }
 
 /// The metadata that a mount caches under its session's leases.
-pub struct Leases<C: Cluster> {
-    cluster: Arc<C>,
+pub struct Leases {
+    cluster: Arc<dyn Cluster>,
     pub(crate) takes_leases: bool,
     pub(crate) extents: FileExtents,
-    leased: Mutex<Leased<C>>,
+    leased: Mutex<Leased>,
     /// Invalidates the kernel's caches on a recall.
     kernel: OnceLock<Box<dyn LeaseHolder>>,
 }
 
-impl<C: Cluster> Leases<C> {
-    pub(crate) fn new(cluster: Arc<C>, takes_leases: bool, deferred: RiskFlag) -> Self {
+impl Leases {
+    pub(crate) fn new(cluster: Arc<dyn Cluster>, takes_leases: bool, deferred: RiskFlag) -> Self {
         Leases {
             cluster,
             takes_leases,
@@ -102,7 +104,7 @@ impl<C: Cluster> Leases<C> {
         }
     }
 
-    pub(crate) fn lock(&self) -> parking_lot::MutexGuard<'_, Leased<C>> {
+    pub(crate) fn lock(&self) -> parking_lot::MutexGuard<'_, Leased> {
         self.leased.lock()
     }
 
@@ -166,7 +168,7 @@ impl<C: Cluster> Leases<C> {
     pub(crate) async fn send_command(
         &self,
         command: Command,
-        stored: &[C::Chunk],
+        stored: &[FreshChunk],
         through: u64,
     ) -> Result<Outcome, FsError> {
         if !self.takes_leases {
@@ -231,7 +233,7 @@ impl<C: Cluster> Leases<C> {
     }
 
     /// Caches the attributes of a new file in an unleased directory, if the file came with a write lease.
-    fn keep_new_file(&self, leased: &mut Leased<C>, lease: LeaseNumber, outcome: &Outcome) {
+    fn keep_new_file(&self, leased: &mut Leased, lease: LeaseNumber, outcome: &Outcome) {
         if let Some(OperationResult::Entry { inode, created: true }) = outcome.results.first()
             && let Some(file) = outcome
                 .attributes_of(*inode)
@@ -349,16 +351,16 @@ impl<C: Cluster> Leases<C> {
 }
 
 /// A command in flight. The guard cleans up even if the caller is cancelled.
-struct PendingChange<'a, C: Cluster> {
-    leased: &'a Mutex<Leased<C>>,
+struct PendingChange<'a> {
+    leased: &'a Mutex<Leased>,
     names: Vec<(InodeNumber, Name)>,
     /// Includes the inodes that `names` are known to refer to.
     inodes: Vec<InodeNumber>,
     is_decided: bool,
 }
 
-impl<'a, C: Cluster> PendingChange<'a, C> {
-    fn begin(leased: &'a Mutex<Leased<C>>, effects: &Effects) -> PendingChange<'a, C> {
+impl<'a> PendingChange<'a> {
+    fn begin(leased: &'a Mutex<Leased>, effects: &Effects) -> PendingChange<'a> {
         let Leased { view, changing, .. } = &mut *leased.lock();
         let names = Vec::from_iter(
             effects
@@ -385,7 +387,7 @@ impl<'a, C: Cluster> PendingChange<'a, C> {
     }
 }
 
-impl<C: Cluster> Drop for PendingChange<'_, C> {
+impl Drop for PendingChange<'_> {
     fn drop(&mut self) {
         let mut leased = self.leased.lock();
         leased.changing.names.subtract(&self.names);

@@ -88,6 +88,7 @@ impl LockedFile {
 
     /// Locks and returns the state, which the caller must bring up to date with
     /// [`LockTable::follow_session`].
+    #[quorumfs_macros::compiled_once]
     pub async fn state(&self) -> OwnedMutexGuard<LockState> {
         Arc::clone(&self.state).lock_owned().await
     }

@@ -8,7 +8,6 @@ use quorumfs_proto::query::{PREFETCH_REQUESTS_MAX, PrefetchRequest};
 use quorumfs_proto::{Extent, FileKind, InodeNumber};
 
 use super::walk::{DEPTH_MAX, INODE_COST, Kind, LEASE_COST, Walk};
-use crate::Cluster;
 use crate::caches::chunk_cache::SMALL_FILE_BYTES_MAX;
 use crate::caches::known_names::KnownNames;
 use crate::mount::Mount;
@@ -61,9 +60,9 @@ pub(super) fn head_of(extents: &[Extent], end: u64) -> Vec<Extent> {
 
 /// Adds the prefetch requests of one walk to a round. Its methods return `None` once the window, the credit
 /// or the round is used up.
-pub(super) struct Selection<'a, C: Cluster> {
-    pub(super) mount: &'a Mount<C>,
-    pub(super) leased: &'a Leased<C>,
+pub(super) struct Selection<'a> {
+    pub(super) mount: &'a Mount,
+    pub(super) leased: &'a Leased,
     pub(super) kind: Kind,
     pub(super) walk: &'a mut Walk,
     pub(super) round: &'a mut Round,
@@ -73,7 +72,7 @@ pub(super) struct Selection<'a, C: Cluster> {
     pub(super) reach: u64,
 }
 
-impl<'a, C: Cluster> Selection<'a, C> {
+impl<'a> Selection<'a> {
     pub(super) fn select(mut self) {
         self.walk.is_due = false;
         let path = self.walk.path.clone();

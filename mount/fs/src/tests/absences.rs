@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use quorumfs_memory::Connection;
 use quorumfs_memory::MemoryCluster;
 use quorumfs_proto::command::{AttributeChanges, FileRange, Privileges, RenameMode};
 use quorumfs_proto::lock::{LockOwner, LockRange};
@@ -258,7 +259,7 @@ async fn lost_lock_fences_other_files() {
     write(&one, table, 0, b"c").await;
     cluster.end_session(1);
     let (journal, _) = create_with(&other, "log-journal", b"new").await;
-    one.cluster().renew(3);
+    Connection::of(one.cluster()).renew(3);
     let removable = async |process: u32| one.require_removable(1, || process, ROOT, b"log-journal").await;
     assert_eq!([removable(SERVICE).await, removable(1).await], [FENCED, Ok(())]);
     let flags = OpenFlags {

@@ -11,7 +11,7 @@ use super::support::{
     MIB, contents, create, create_with, mount, mount_with, without_commits_by_age, write, written_operations,
 };
 use crate::{Durability, Filesystem, FsOptions, Handle, OpenFlags, Transfer, WritePosition};
-use quorumfs_memory::{Connection, MemoryCluster};
+use quorumfs_memory::MemoryCluster;
 
 /// The commits of [`in_two_parts`] wait at least this long for the second part; a test that was delayed for
 /// longer is inconclusive.
@@ -19,7 +19,7 @@ const SECOND_PART_DELAY_MAX: Duration = Duration::from_millis(200);
 /// Length of the second part.
 const SECOND_PART_BYTES: u64 = 100;
 
-async fn append_to(fs: &Arc<Filesystem<Connection>>, inode: InodeNumber) -> Handle {
+async fn append_to(fs: &Arc<Filesystem>, inode: InodeNumber) -> Handle {
     let flags = OpenFlags::from(libc::O_WRONLY | libc::O_APPEND);
     fs.open(inode, flags).await.unwrap().handle
 }
@@ -39,7 +39,7 @@ fn appended(cluster: &MemoryCluster) -> Vec<u32> {
 async fn in_two_parts(
     options: FsOptions,
     more_bytes: Option<u64>,
-    between: impl AsyncFn(&Arc<Filesystem<Connection>>, InodeNumber),
+    between: impl AsyncFn(&Arc<Filesystem>, InodeNumber),
 ) {
     for _ in 0..100 {
         let cluster = MemoryCluster::new();

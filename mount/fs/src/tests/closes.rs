@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorumfs_client::LeaseHolder as _;
+use quorumfs_memory::Connection;
 use quorumfs_memory::MemoryCluster;
 use quorumfs_proto::command::{AttributeChanges, RenameMode};
 use quorumfs_proto::limits::QUEUE_BYTES_MAX;
@@ -195,7 +196,7 @@ async fn a_new_file_outlasts_the_session_that_held_it_back() {
     cluster.evict(1).await;
     cluster.end_session(1);
     cluster.reclaim();
-    one.cluster().renew(3);
+    Connection::of(one.cluster()).renew(3);
     one.fsync_directory(directory).await.unwrap();
     assert_eq!(other.lookup(directory, b"new").await.unwrap().inode, file);
     assert_eq!(content(&other, file).await, "kept");

@@ -7,7 +7,7 @@ use quorumfs_proto::{FsError, InodeNumber};
 
 use super::support::{ROOT, close, create, mount, mount_with, read_write, without_commits_by_age};
 use crate::{Filesystem, NewFile, ThreadId};
-use quorumfs_memory::{Connection, MemoryCluster};
+use quorumfs_memory::MemoryCluster;
 
 const THREAD: ThreadId = 7;
 const NEW: NewFile = NewFile {
@@ -19,12 +19,7 @@ const NEW: NewFile = NewFile {
 
 /// Creates two mounts. `THREAD` then fails to create "file" on the first, because the second has already
 /// created it.
-async fn failed_creation() -> (
-    Arc<MemoryCluster>,
-    Arc<Filesystem<Connection>>,
-    Arc<Filesystem<Connection>>,
-    InodeNumber,
-) {
+async fn failed_creation() -> (Arc<MemoryCluster>, Arc<Filesystem>, Arc<Filesystem>, InodeNumber) {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, without_commits_by_age());
     let other = mount(&cluster, 2);
@@ -35,7 +30,7 @@ async fn failed_creation() -> (
     (cluster, fs, other, inode)
 }
 
-async fn looked_up(fs: &Filesystem<Connection>) -> Result<InodeNumber, FsError> {
+async fn looked_up(fs: &Filesystem) -> Result<InodeNumber, FsError> {
     let found = fs.lookup_for(THREAD, ROOT, b"file").await;
     found.map(|attributes| attributes.inode)
 }

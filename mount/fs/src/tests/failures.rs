@@ -11,7 +11,7 @@ use super::support::{
 };
 use crate::kernel::interrupt::run_interrupted;
 use crate::{AtRisk, Durability, Filesystem, FsOptions, Handle, Transfer, WritePosition};
-use quorumfs_memory::{Connection, MemoryCluster};
+use quorumfs_memory::MemoryCluster;
 
 #[tokio::test]
 async fn late_failure_reaches_next_handle() {
@@ -111,7 +111,7 @@ async fn a_file_that_has_lost_bytes_does_not_replace_another() {
 
 /// Returns a mount with the intact file "target", and the open file "new", whose data was lost in the
 /// background.
-async fn with_lost_write() -> (Arc<Filesystem<Connection>>, InodeNumber, Handle) {
+async fn with_lost_write() -> (Arc<Filesystem>, InodeNumber, Handle) {
     let cluster = MemoryCluster::new();
     let fs = mount_with(&cluster, 1, without_commits_by_age());
     create_with(&fs, "target", b"good").await;
@@ -123,7 +123,7 @@ async fn with_lost_write() -> (Arc<Filesystem<Connection>>, InodeNumber, Handle)
     (fs, inode, handle)
 }
 
-async fn rename(fs: &Filesystem<Connection>, from: &str, to: &str) -> Result<(), FsError> {
+async fn rename(fs: &Filesystem, from: &str, to: &str) -> Result<(), FsError> {
     let renaming = fs.rename(ROOT, from.as_bytes(), ROOT, to.as_bytes(), RenameMode::Replace);
     renaming.await.map(drop)
 }

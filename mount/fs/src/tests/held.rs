@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorumfs_memory::{Connection, MemoryCluster};
+use quorumfs_memory::MemoryCluster;
 use quorumfs_proto::command::{AttributeChanges, NewInode, NewKind, Privileges, SetTime};
 use quorumfs_proto::{FsError, InodeNumber, Timestamp};
 
@@ -17,7 +17,7 @@ const NEW_FILE: NewFile = NewFile {
     gid: 8,
 };
 
-pub(super) type Mount = Arc<Filesystem<Connection>>;
+pub(super) type Mount = Arc<Filesystem>;
 
 fn mount(cluster: &Arc<MemoryCluster>, session: u64) -> Mount {
     mount_with(cluster, session, Durability::Close)

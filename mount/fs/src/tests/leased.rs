@@ -5,8 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
+use quorumfs_client::ClusterExt as _;
+use quorumfs_client::FreshChunk;
 use quorumfs_client::{Cluster, Covered, LeaseHolder, UnlinkedHandler};
-use quorumfs_memory::{Connection, MemoryChunk, MemoryCluster};
+use quorumfs_memory::{Connection, MemoryCluster};
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::command::{
     AttributeChanges, IfExists, NewInode, NewKind, OpenBySender, RenameMode, Target,
@@ -28,34 +31,34 @@ struct TimingOut {
 }
 
 impl Cluster for TimingOut {
-    type Chunk = MemoryChunk;
-
-    async fn mutate_covered(
-        &self,
+    fn mutate_covered<'a>(
+        &'a self,
         command: Command,
-        stored: &[MemoryChunk],
-    ) -> Covered<Result<Outcome, FsError>> {
-        if self.times_out.swap(false, Ordering::SeqCst) {
-            self.unsettled.store(true, Ordering::SeqCst);
-            return Covered::by_nothing(Err(FsError::TimedOut));
-        }
-        self.connection.mutate_covered(command, stored).await
+        stored: &'a [FreshChunk],
+    ) -> BoxFuture<'a, Covered<Result<Outcome, FsError>>> {
+        Box::pin(async move {
+            if self.times_out.swap(false, Ordering::SeqCst) {
+                self.unsettled.store(true, Ordering::SeqCst);
+                return Covered::by_nothing(Err(FsError::TimedOut));
+            }
+            self.connection.mutate_covered(command, stored).await
+        })
     }
 
-    async fn query_covered(&self, query: Query) -> Covered<Result<Reply, FsError>> {
-        self.connection.query_covered(query).await
+    fn query_covered(&self, query: Query) -> BoxFuture<'_, Covered<Result<Reply, FsError>>> {
+        self.connection.query_covered(query)
     }
 
-    fn new_chunk(&self, payload: Bytes, place: Option<FilePlace>) -> MemoryChunk {
+    fn new_chunk(&self, payload: Bytes, place: Option<FilePlace>) -> FreshChunk {
         self.connection.new_chunk(payload, place)
     }
 
-    async fn put_chunk(&self, chunk: &MemoryChunk) -> Result<(), FsError> {
-        self.connection.put_chunk(chunk).await
+    fn put_chunk<'a>(&'a self, chunk: &'a FreshChunk) -> BoxFuture<'a, Result<(), FsError>> {
+        self.connection.put_chunk(chunk)
     }
 
-    async fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> Result<Bytes, FsError> {
-        self.connection.get_chunk(id, offset, length).await
+    fn get_chunk(&self, id: ChunkId, offset: u32, length: u32) -> BoxFuture<'_, Result<Bytes, FsError>> {
+        self.connection.get_chunk(id, offset, length)
     }
 
     fn lease(&self) -> Option<(Duration, u64)> {
@@ -79,7 +82,7 @@ impl Cluster for TimingOut {
     }
 }
 
-fn with_leases<C: Cluster>(cluster: C) -> Arc<Filesystem<C>> {
+fn with_leases(cluster: impl Cluster) -> Arc<Filesystem> {
     Filesystem::with_leases(cluster, without_commits_by_age(), &Arc::default())
 }
 
@@ -94,8 +97,8 @@ fn chmod(inode: InodeNumber, mode: u16) -> Command {
 }
 
 /// Returns the response and the number of queries that it took.
-async fn counted<C: Cluster>(
-    leased: &Filesystem<C>,
+async fn counted(
+    leased: &Filesystem,
     cluster: &MemoryCluster,
     query: Query,
 ) -> (Result<Reply, FsError>, u64) {
@@ -105,7 +108,7 @@ async fn counted<C: Cluster>(
 }
 
 /// Returns the root's mode and the number of queries that it took.
-async fn mode<C: Cluster>(leased: &Filesystem<C>, cluster: &MemoryCluster) -> (u16, u64) {
+async fn mode(leased: &Filesystem, cluster: &MemoryCluster) -> (u16, u64) {
     match counted(leased, cluster, Query::Attributes { inode: ROOT }).await {
         (Ok(Reply::Attributes(attributes)), queries) => (attributes.mode, queries),
         other => panic!("{other:?}"),
@@ -221,7 +224,7 @@ async fn a_listing_answers_its_files_and_absent_names() {
 }
 
 /// Runs a query. A listing is read to its end, because a page may have any number of entries.
-async fn whole_reply<C: Cluster>(cluster: &Filesystem<C>, query: &Query) -> Result<Reply, FsError> {
+async fn whole_reply(cluster: &Filesystem, query: &Query) -> Result<Reply, FsError> {
     let mut answer = cluster.metadata().query(query.clone()).await?;
     while let (Query::ReadDirectory { inode, .. }, Reply::Entries(page)) = (query, &mut answer) {
         let last = match page.entries.last() {

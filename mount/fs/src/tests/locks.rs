@@ -14,7 +14,7 @@ use crate::kernel::interrupt::run_interrupted;
 use crate::{Durability, Filesystem, FsOptions, Handle, OpenFlags, WantedLock};
 use quorumfs_memory::{Connection, MemoryCluster};
 
-type Mount = std::sync::Arc<Filesystem<Connection>>;
+type Mount = std::sync::Arc<Filesystem>;
 
 pub(super) fn exclusive(owner: LockOwner) -> WantedLock {
     WantedLock {
@@ -167,7 +167,7 @@ async fn lost_lock_fences_handle() {
     write(&other, second, 0, b"new").await;
     other.fsync(second).await.unwrap();
     // The mount has a new session.
-    one.cluster().renew(3);
+    Connection::of(one.cluster()).renew(3);
     let refused = one.read(first, 0, 8, Default::default()).await;
     assert_eq!(refused, Err(FsError::Io));
     assert_eq!(one.flush(first).await, Err(FsError::Io));
@@ -213,7 +213,7 @@ async fn writes_under_lost_lock_cannot_overwrite() {
             .unlock(second, wanted.owner, wanted.range)
             .await
             .unwrap();
-        one.cluster().renew(3);
+        Connection::of(one.cluster()).renew(3);
         let locked = one.locks().lock(first, wanted, true).await;
         // Only a mount with leases validates its files, which fences the handle.
         assert_eq!(locked.is_err(), durability == Durability::Fsync);

@@ -1,5 +1,6 @@
 //! A recovered file has all its data, or says by its name that it does not.
 
+use quorumfs_memory::Connection;
 use quorumfs_memory::MemoryCluster;
 use quorumfs_proto::command::AttributeChanges;
 use quorumfs_proto::quota::QuotaLimits;
@@ -38,7 +39,7 @@ async fn write_late(mount: &Mount, file: InodeNumber, offset: u64) {
 fn free_removed(cluster: &MemoryCluster, one: &Mount, other: &Mount) {
     for (session, mount) in [(1, one), (2, other)] {
         cluster.end_session(session);
-        mount.cluster().renew(session + 2);
+        Connection::of(mount.cluster()).renew(session + 2);
     }
     cluster.reclaim();
 }

@@ -15,7 +15,7 @@ use quorumfs_proto::{FsError, InodeNumber};
 use super::support::{mount_with, write_position};
 use crate::state::buffer::Scope;
 use crate::{Allocation, Durability, Filesystem, FsOptions, Handle, NewFile, OpenFlags, Transfer};
-use quorumfs_memory::{Connection, MemoryCluster};
+use quorumfs_memory::MemoryCluster;
 
 const NEW_FILE: NewFile = NewFile {
     mode: 0o644,
@@ -165,7 +165,7 @@ struct OpenHere {
 
 struct World {
     cluster: Arc<MemoryCluster>,
-    mounts: [Arc<Filesystem<Connection>>; 2],
+    mounts: [Arc<Filesystem>; 2],
     names: BTreeMap<u8, usize>,
     files: Vec<Vec<u8>>,
     open: Vec<OpenHere>,

@@ -3,6 +3,7 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
+use quorumfs_memory::Connection;
 use quorumfs_proto::command::{NewInode, NewKind, RenameMode};
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::quota::QuotaLimits;
@@ -87,7 +88,7 @@ async fn p1_late_removal_spares_newer_write() {
         cluster.evict(1).await;
         if ends_session {
             cluster.end_session(1);
-            one.cluster().renew(3);
+            Connection::of(one.cluster()).renew(3);
         }
         overwrite(&other, notes, b"work").await;
         other.fsync_directory(ROOT).await.unwrap();

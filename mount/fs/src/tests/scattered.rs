@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use quorumfs_memory::{Connection, MemoryCluster};
+use quorumfs_memory::MemoryCluster;
 use quorumfs_proto::command::{FileRange, Privileges};
 
 use super::support::{
@@ -16,7 +16,7 @@ const BLOCK: usize = 4096;
 const CHUNKS: usize = 12;
 
 /// Writes a file whose blocks are dealt out to its chunks in turn.
-async fn interleaved(fs: &Arc<Filesystem<Connection>>) -> (Handle, Vec<u8>) {
+async fn interleaved(fs: &Arc<Filesystem>) -> (Handle, Vec<u8>) {
     let (_, handle) = create(fs, "image").await;
     let content = pattern(CHUNKS << 20, 1);
     for chunk in 0..CHUNKS {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, pending};
 use quorumfs_client::LeaseHolder;
-use quorumfs_memory::{Connection, MemoryCluster};
+use quorumfs_memory::MemoryCluster;
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::{FsError, InodeNumber};
 use tokio::time::{sleep, timeout};
@@ -31,7 +31,7 @@ impl LeaseHolder for Stopped {
     }
 }
 
-fn mount_with_timeout(cluster: &Arc<MemoryCluster>, session: u64) -> Arc<Filesystem<Connection>> {
+fn mount_with_timeout(cluster: &Arc<MemoryCluster>, session: u64) -> Arc<Filesystem> {
     let options = FsOptions {
         durability: Durability::Fsync,
         call_timeout: Some(LIMIT),

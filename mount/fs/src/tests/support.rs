@@ -7,7 +7,7 @@ use quorumfs_proto::command::Privileges;
 use quorumfs_proto::{InodeNumber, Operation};
 
 use crate::{Durability, Filesystem, FsOptions, Handle, NewFile, OpenFlags, Transfer, WritePosition};
-use quorumfs_memory::{Connection, MemoryCluster};
+use quorumfs_memory::MemoryCluster;
 
 const NEW_FILE: NewFile = NewFile {
     mode: 0o644,
@@ -19,7 +19,7 @@ const NEW_FILE: NewFile = NewFile {
 pub(crate) const ROOT: InodeNumber = InodeNumber::ROOT;
 pub(crate) const MIB: u64 = 1 << 20;
 
-pub(crate) async fn contents(fs: &Arc<Filesystem<Connection>>, name: &str) -> Vec<u8> {
+pub(crate) async fn contents(fs: &Arc<Filesystem>, name: &str) -> Vec<u8> {
     let found = fs.lookup(ROOT, name.as_bytes()).await.unwrap();
     let opened = fs
         .open(found.inode, OpenFlags::from(libc::O_RDONLY))
@@ -54,7 +54,7 @@ pub(crate) fn written_operations(cluster: &MemoryCluster) -> Vec<Operation> {
 }
 
 /// Returns the position of a write as the kernel states it if the flags have not changed since the open.
-pub fn write_position(fs: &Filesystem<Connection>, handle: Handle, offset: u64) -> WritePosition {
+pub fn write_position(fs: &Filesystem, handle: Handle, offset: u64) -> WritePosition {
     match fs.mount.open.get(handle) {
         Ok(file) if file.flags.append => WritePosition::End {
             offset,
@@ -64,15 +64,11 @@ pub fn write_position(fs: &Filesystem<Connection>, handle: Handle, offset: u64) 
     }
 }
 
-pub(crate) fn mount(cluster: &Arc<MemoryCluster>, session: u64) -> Arc<Filesystem<Connection>> {
+pub(crate) fn mount(cluster: &Arc<MemoryCluster>, session: u64) -> Arc<Filesystem> {
     mount_with(cluster, session, FsOptions::default())
 }
 
-pub(crate) fn mount_with(
-    cluster: &Arc<MemoryCluster>,
-    session: u64,
-    options: FsOptions,
-) -> Arc<Filesystem<Connection>> {
+pub(crate) fn mount_with(cluster: &Arc<MemoryCluster>, session: u64, options: FsOptions) -> Arc<Filesystem> {
     match options.durability {
         Durability::Close => Filesystem::new(cluster.connect(session), options, &Arc::default()),
         // Without leases nothing is deferred.
@@ -92,7 +88,7 @@ pub(crate) fn read_write() -> OpenFlags {
     OpenFlags::from(libc::O_RDWR)
 }
 
-pub(crate) async fn create(fs: &Arc<Filesystem<Connection>>, name: &str) -> (InodeNumber, Handle) {
+pub(crate) async fn create(fs: &Arc<Filesystem>, name: &str) -> (InodeNumber, Handle) {
     let flags = read_write();
     let (attributes, opened) = fs
         .create_for(0, ROOT, name.as_bytes(), NEW_FILE, flags)
@@ -102,11 +98,7 @@ pub(crate) async fn create(fs: &Arc<Filesystem<Connection>>, name: &str) -> (Ino
 }
 
 /// Creates a file with `content` and a write lease, so that with `durability=fsync` its closes do not wait.
-pub(crate) async fn create_with(
-    fs: &Arc<Filesystem<Connection>>,
-    name: &str,
-    content: &[u8],
-) -> (InodeNumber, Handle) {
+pub(crate) async fn create_with(fs: &Arc<Filesystem>, name: &str, content: &[u8]) -> (InodeNumber, Handle) {
     let (inode, handle) = create(fs, name).await;
     fs.flush(handle).await.unwrap();
     fs.fsync(handle).await.unwrap();
@@ -115,7 +107,7 @@ pub(crate) async fn create_with(
     (inode, handle)
 }
 
-pub(crate) async fn write(fs: &Arc<Filesystem<Connection>>, handle: Handle, offset: u64, data: &[u8]) {
+pub(crate) async fn write(fs: &Arc<Filesystem>, handle: Handle, offset: u64, data: &[u8]) {
     let written = fs
         .write(
             handle,
@@ -128,18 +120,13 @@ pub(crate) async fn write(fs: &Arc<Filesystem<Connection>>, handle: Handle, offs
     assert_eq!(written, Ok(data.len() as u32));
 }
 
-pub(crate) async fn read(
-    fs: &Arc<Filesystem<Connection>>,
-    handle: Handle,
-    offset: u64,
-    length: u32,
-) -> Bytes {
+pub(crate) async fn read(fs: &Arc<Filesystem>, handle: Handle, offset: u64, length: u32) -> Bytes {
     fs.read(handle, offset, length, Transfer::default())
         .await
         .unwrap()
 }
 
-pub(crate) async fn close(fs: &Arc<Filesystem<Connection>>, handle: Handle) {
+pub(crate) async fn close(fs: &Arc<Filesystem>, handle: Handle) {
     fs.flush(handle).await.unwrap();
     fs.release(handle).await.unwrap();
 }

@@ -10,7 +10,7 @@ use quorumfs_proto::{FsError, InodeNumber, Operation};
 
 use super::support::{ROOT, close, create, mount, mount_with, read_write, write, written_operations};
 use crate::{Filesystem, FsOptions, KernelInodes, Transfer, UnlinkedBy};
-use quorumfs_memory::{Connection, MemoryCluster};
+use quorumfs_memory::MemoryCluster;
 
 fn fast_release() -> FsOptions {
     FsOptions {
@@ -33,7 +33,7 @@ impl KernelInodes for Kernel {
 }
 
 /// Returns the inodes that the simulated kernel knows.
-fn kernel_inodes(fs: &Arc<Filesystem<Connection>>) -> Arc<Mutex<BTreeSet<InodeNumber>>> {
+fn kernel_inodes(fs: &Arc<Filesystem>) -> Arc<Mutex<BTreeSet<InodeNumber>>> {
     let known: Arc<Mutex<BTreeSet<InodeNumber>>> = Arc::default();
     fs.set_kernel_inodes(Arc::new(Kernel(Arc::clone(&known))));
     known

@@ -13,7 +13,7 @@ use super::support::{
 };
 use crate::readahead::ReadaheadLimits;
 use crate::{Destination, Filesystem, NewFile};
-use quorumfs_memory::{Connection, MemoryCluster};
+use quorumfs_memory::MemoryCluster;
 
 const NEW: NewFile = NewFile {
     mode: 0o600,
@@ -38,7 +38,7 @@ fn at(directory: InodeNumber, missing: &[&str], name: &str, existing: IfExists) 
     }
 }
 
-async fn path(fs: &Arc<Filesystem<Connection>>, path: &[&str]) -> Result<InodeNumber, FsError> {
+async fn path(fs: &Arc<Filesystem>, path: &[&str]) -> Result<InodeNumber, FsError> {
     let names: Vec<Name> = path
         .iter()
         .map(|name| Name::new(name.as_bytes().to_vec()).unwrap())

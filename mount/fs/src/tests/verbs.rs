@@ -14,7 +14,7 @@ use super::support::{
     without_commits_by_age, write,
 };
 use crate::{Durability, Filesystem, FsOptions, OpenFlags};
-use quorumfs_memory::{Connection, MemoryCluster};
+use quorumfs_memory::MemoryCluster;
 
 #[tokio::test]
 async fn a_small_file_costs_two_commands_and_no_put() {
@@ -343,7 +343,7 @@ async fn appends_of_two_mounts_never_overwrite_each_other() {
     let there = other.open(inode, append).await.unwrap();
     // Earlier writes of this mount are committed first, although none was synced.
     write(&fs, here.handle, 0, b"here 0\n").await;
-    let lines = |fs: &Arc<Filesystem<Connection>>, handle, who: &'static str| {
+    let lines = |fs: &Arc<Filesystem>, handle, who: &'static str| {
         let fs = Arc::clone(fs);
         tokio::spawn(async move {
             for at in 1..50 {

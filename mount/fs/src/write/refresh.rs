@@ -10,10 +10,10 @@ use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::limits::KEEP_ALIVE_INTERVAL_MS;
 use quorumfs_proto::{InodeNumber, Query, Timestamp};
 
-use crate::Cluster;
 use crate::mount::Mount;
 
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ const QUERIES_MAX: usize = 64;
 #[derive(Default)]
 pub(crate) struct Confirmations(HashMap<InodeNumber, (Timestamp, Instant)>);
 
-impl<C: Cluster> Mount<C> {
+impl Mount {
     pub(crate) async fn refresh_bases(&self, confirmations: &mut Confirmations) {
         let Ok(Some(tenure)) = self.validated() else {
             return;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _, OptionFuture};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use quorumfs_client::FreshChunk;
 use quorumfs_client::has_time_limit;
 use quorumfs_proto::chunk::{Extent, FilePlace};
 use quorumfs_proto::command::{Condition, Privileges, SeenInode, Signature, Target};
@@ -24,7 +25,7 @@ use crate::state::buffer::{Pack, after_truncation, packs_of};
 use crate::state::flights::{SettledData, Settles};
 use crate::state::pending::{AwaitingSpace, HeldAppend, Queued, Through, WriteAttributes};
 use crate::state::tenure::Period;
-use crate::{Cluster, FreshContent as _, OpenInode, Put};
+use crate::{OpenInode, Put};
 
 /// Maximum number of times that a command replaces chunks which the cluster declared dead although their
 /// session is alive. Chunks of an expired session do not count: a session expires after a minute without
@@ -46,23 +47,16 @@ enum Puts {
 pub(crate) type AddOperations<'a> = &'a (dyn Fn(&mut Vec<Operation>) + Send + Sync);
 
 /// The call that waits for a command. After an absence, it determines whether the command may still be sent.
-pub(crate) enum Requester<'a, C: Cluster> {
+#[derive(Clone, Copy)]
+pub(crate) enum Requester<'a> {
     /// The command has only accepted changes, or destroys nothing.
     Nobody,
-    Handle(&'a OpenFile<Put<C>>, WriteKind),
+    Handle(&'a OpenFile<Put>, WriteKind),
     /// The writes at offsets through these handles, which can be repeated one by one.
-    Group(&'a [&'a OpenFile<Put<C>>]),
+    Group(&'a [&'a OpenFile<Put>]),
     /// A call that names its file by a path, and began in this period.
     Path(&'a Period),
 }
-
-impl<C: Cluster> Clone for Requester<'_, C> {
-    fn clone(&self) -> Self {
-        *self
-    }
-}
-
-impl<C: Cluster> Copy for Requester<'_, C> {}
 
 /// Where the packs of a [`Part`] come from.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -76,14 +70,14 @@ pub(crate) enum Source {
 }
 
 /// Packs of one file that are committed together.
-pub(crate) struct Part<'a, C: Cluster> {
-    pub(crate) open_inode: &'a OpenInode<C>,
+pub(crate) struct Part<'a> {
+    pub(crate) open_inode: &'a OpenInode,
     pub(crate) packs: &'a [Arc<Pack>],
     pub(crate) source: Source,
 }
 
-impl<'a, C: Cluster> Part<'a, C> {
-    pub(crate) fn buffered(open_inode: &'a OpenInode<C>, packs: &'a [Arc<Pack>]) -> Self {
+impl<'a> Part<'a> {
+    pub(crate) fn buffered(open_inode: &'a OpenInode, packs: &'a [Arc<Pack>]) -> Self {
         Part {
             open_inode,
             packs,
@@ -190,11 +184,11 @@ pub(crate) struct Entries {
 }
 
 /// Sends file data to the cluster, for both the write-back queue and direct commits.
-impl<C: Cluster> Mount<C> {
+impl Mount {
     /// Whether data that a caller waits for is split into inline chunks. A file that is written only once
     /// stays in one chunk, which is cheaper to read. On nearly full disks, small chunks waste too much: they
     /// lengthen the log, and their space returns only when their segment is rewritten.
-    pub(crate) fn prefers_inline(&self, open_inode: &OpenInode<C>) -> bool {
+    pub(crate) fn prefers_inline(&self, open_inode: &OpenInode) -> bool {
         let is_rewritten = open_inode.committed_size() > 0;
         is_rewritten
             && self.leases.takes_leases
@@ -204,9 +198,9 @@ impl<C: Cluster> Mount<C> {
     /// Sends one command: the packs, then the operations of `add`.
     pub(crate) async fn send(
         &self,
-        part: Part<'_, C>,
+        part: Part<'_>,
         add: AddOperations<'_>,
-        requester: Requester<'_, C>,
+        requester: Requester<'_>,
     ) -> Result<Outcome, FsError> {
         self.send_together(&[part], &Entries::default(), add, requester)
             .await
@@ -216,11 +210,11 @@ impl<C: Cluster> Mount<C> {
     /// held append.
     pub(crate) async fn send_unbuffered(
         &self,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         offset: u64,
         data: Bytes,
         source: Source,
-        requester: Requester<'_, C>,
+        requester: Requester<'_>,
     ) -> Result<(), FsError> {
         let packs = &packs_of(offset, data);
         self.send(
@@ -244,10 +238,10 @@ impl<C: Cluster> Mount<C> {
     /// the conflict is that of `requester`, and the command has no buffered data.
     pub(crate) async fn send_together(
         &self,
-        parts: &[Part<'_, C>],
+        parts: &[Part<'_>],
         before: &Entries,
         add: AddOperations<'_>,
-        requester: Requester<'_, C>,
+        requester: Requester<'_>,
     ) -> Result<Outcome, FsError> {
         self.require_no_conflict(parts, before)?;
         let chunks = self.put_chunks(parts, Puts::Started).await?;
@@ -268,12 +262,12 @@ impl<C: Cluster> Mount<C> {
 
     async fn send_writes(
         &self,
-        parts: &[Part<'_, C>],
-        mut chunks: Vec<Vec<C::Chunk>>,
+        parts: &[Part<'_>],
+        mut chunks: Vec<Vec<FreshChunk>>,
         attributes: &[WriteAttributes],
         before: &Entries,
         add: AddOperations<'_>,
-        requester: Requester<'_, C>,
+        requester: Requester<'_>,
     ) -> Result<Outcome, FsError> {
         let mut retries = ChunkRetries::default();
         let mut overdraws = false;
@@ -293,7 +287,7 @@ impl<C: Cluster> Mount<C> {
                 let mut written = Vec::new();
                 for (pack, chunk) in part.data().iter().zip(chunks) {
                     written.extend(pack.extents(chunk.id()));
-                    add_chunk::<C>(&mut command, &mut stored, pack, chunk);
+                    add_chunk(&mut command, &mut stored, pack, chunk);
                     tracing::debug!(target: "chunks", chunk = %chunk.id(), inode = %part.open_inode.inode, "committing the chunk");
                 }
                 if !part.packs.is_empty() {
@@ -365,7 +359,7 @@ impl<C: Cluster> Mount<C> {
 
     /// Fails with [`FsError::Stale`] if the command would give a file conflicting data, or the attributes
     /// that belong to such data.
-    fn require_no_conflict(&self, parts: &[Part<'_, C>], before: &Entries) -> Result<(), FsError> {
+    fn require_no_conflict(&self, parts: &[Part<'_>], before: &Entries) -> Result<(), FsError> {
         let changed = before.operations.iter().filter_map(|operation| match operation {
             Operation::SetAttributes { inode, .. } => self.open.find(inode.number()?),
             _ => None,
@@ -382,11 +376,11 @@ impl<C: Cluster> Mount<C> {
     /// reject it.
     fn with_conditions(
         &self,
-        part: &Part<'_, C>,
+        part: &Part<'_>,
         write: Operation,
         tenure: Option<Tenure>,
         overdraws: bool,
-    ) -> impl Iterator<Item = Operation> + use<C> {
+    ) -> impl Iterator<Item = Operation> + use<> {
         let inode = part.open_inode.inode;
         let is_removed_here = self.unlinked.holds(inode);
         let state = part.open_inode.state.lock();
@@ -452,14 +446,14 @@ impl<C: Cluster> Mount<C> {
     /// If `open_inode` has no name, returns [`crate::state::unlinked::Unlinked::releases`]. Temporary
     /// files that were just closed still count towards its quota, so a write that exceeds the quota is
     /// repeated once after their release.
-    fn releases_for(&self, open_inode: &OpenInode<C>) -> Option<BoxFuture<'_, bool>> {
+    fn releases_for(&self, open_inode: &OpenInode) -> Option<BoxFuture<'_, bool>> {
         let is_unlinked = open_inode.is_unlinked();
         is_unlinked.then(|| self.unlinked.releases(open_inode.inode).boxed())
     }
 
     /// Checks that the packs were not written under a lock that has been lost. Data of a deferred close was
     /// never written under a lock.
-    pub(crate) fn may_commit(&self, part: &Part<'_, C>) -> Result<(), FsError> {
+    pub(crate) fn may_commit(&self, part: &Part<'_>) -> Result<(), FsError> {
         let may_be_locked = part.source != Source::Buffer
             || part
                 .packs
@@ -475,7 +469,7 @@ impl<C: Cluster> Mount<C> {
 
     /// Returns the chunks of each part once they are stored. Puts that must be repeated start in order and
     /// run concurrently.
-    async fn put_chunks(&self, parts: &[Part<'_, C>], which: Puts) -> Result<Vec<Vec<C::Chunk>>, FsError> {
+    async fn put_chunks(&self, parts: &[Part<'_>], which: Puts) -> Result<Vec<Vec<FreshChunk>>, FsError> {
         let mut puts = Vec::new();
         for part in parts {
             puts.extend(part.data().iter().map(|pack| self.chunk_of(part, pack, which)));
@@ -485,11 +479,11 @@ impl<C: Cluster> Mount<C> {
             .try_collect()
             .await?;
         let mut chunks = chunks.into_iter();
-        let of_part = |part: &Part<'_, C>| chunks.by_ref().take(part.data().len()).collect();
+        let of_part = |part: &Part<'_>| chunks.by_ref().take(part.data().len()).collect();
         Ok(parts.iter().map(of_part).collect())
     }
 
-    async fn chunk_of(&self, part: &Part<'_, C>, pack: &Pack, which: Puts) -> Result<C::Chunk, FsError> {
+    async fn chunk_of(&self, part: &Part<'_>, pack: &Pack, which: Puts) -> Result<FreshChunk, FsError> {
         let open_inode = part.open_inode;
         if pack.is_inline() {
             return Ok(self.cluster.new_chunk(pack.payload.clone(), None));
@@ -520,7 +514,7 @@ impl<C: Cluster> Mount<C> {
         pack: &Pack,
         place: Option<FilePlace>,
         retries: &mut ChunkRetries,
-    ) -> Result<C::Chunk, FsError> {
+    ) -> Result<FreshChunk, FsError> {
         loop {
             let chunk = self.cluster.new_chunk(pack.payload.clone(), place);
             if pack.is_inline() {
@@ -541,7 +535,7 @@ impl<C: Cluster> Mount<C> {
         inode: Target,
         pack: &Pack,
         retries: &mut ChunkRetries,
-    ) -> Result<Vec<C::Chunk>, FsError> {
+    ) -> Result<Vec<FreshChunk>, FsError> {
         let chunk = self.put_new_chunk(pack, None, retries).await?;
         command.operations.push(Operation::Write {
             inode,
@@ -550,12 +544,12 @@ impl<C: Cluster> Mount<C> {
             privileges: Privileges::Keep,
         });
         let mut stored = Vec::new();
-        add_chunk::<C>(command, &mut stored, pack, &chunk);
+        add_chunk(command, &mut stored, pack, &chunk);
         Ok(stored)
     }
 
     /// Records the committed packs: removes them from the buffer and updates what is cached of the file.
-    fn record_committed(&self, part: &Part<'_, C>, extents: &[Extent], outcome: &Outcome, resizes: bool) {
+    fn record_committed(&self, part: &Part<'_>, extents: &[Extent], outcome: &Outcome, resizes: bool) {
         let Part {
             open_inode, packs, ..
         } = *part;
@@ -601,7 +595,7 @@ impl<C: Cluster> Mount<C> {
 
     /// Caches the extents of a file that was just written, and the `chunks` of a small one, for reads after
     /// it has been closed.
-    fn keep_written(&self, part: &Part<'_, C>, chunks: &[C::Chunk], outcome: &Outcome) {
+    fn keep_written(&self, part: &Part<'_>, chunks: &[FreshChunk], outcome: &Outcome) {
         if !self.leases.takes_leases {
             return;
         }
@@ -626,7 +620,7 @@ impl<C: Cluster> Mount<C> {
 
     /// Drops the `packs` whose commit has failed, or the held append if there are none, and records the
     /// failure for every handle.
-    pub(crate) fn discard_failed(&self, open_inode: &OpenInode<C>, packs: &[Arc<Pack>], error: FsError) {
+    pub(crate) fn discard_failed(&self, open_inode: &OpenInode, packs: &[Arc<Pack>], error: FsError) {
         let bytes: usize = match packs {
             [] => open_inode
                 .state
@@ -654,7 +648,7 @@ impl<C: Cluster> Mount<C> {
     }
 
     /// Like [`Self::record_committed`], for an append, which settles the queued packs up to `last`.
-    fn record_appended(&self, part: &Part<'_, C>, mut extents: Vec<Extent>, outcome: &Outcome, last: u64) {
+    fn record_appended(&self, part: &Part<'_>, mut extents: Vec<Extent>, outcome: &Outcome, last: u64) {
         let open_inode = part.open_inode;
         let mut state = open_inode.state.lock();
         if let Some(OperationResult::Appended { offset }) = outcome.results.last()
@@ -681,7 +675,7 @@ impl<C: Cluster> Mount<C> {
 
 /// Adds `chunk`, which has the bytes of `pack`, to `command`, and also to `stored` unless its data is
 /// inlined.
-fn add_chunk<C: Cluster>(command: &mut Command, stored: &mut Vec<C::Chunk>, pack: &Pack, chunk: &C::Chunk) {
+fn add_chunk(command: &mut Command, stored: &mut Vec<FreshChunk>, pack: &Pack, chunk: &FreshChunk) {
     if pack.is_inline() {
         command.chunks.push(chunk.inline());
     } else {

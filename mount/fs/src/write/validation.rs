@@ -19,6 +19,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use quorumfs_client::ClusterExt as _;
+use quorumfs_client::FreshChunk;
 use quorumfs_client::{Report, has_time_limit};
 use quorumfs_proto::command::{Condition, NameUse};
 use quorumfs_proto::conflict::{Intent, Seen};
@@ -30,7 +32,7 @@ use crate::handles::{OpenFile, WriteKind};
 use crate::kernel::interrupt::interruptible;
 use crate::mount::Mount;
 use crate::state::tenure::Period;
-use crate::{Cluster, OpenInode, Put};
+use crate::{OpenInode, Put};
 
 /// Maximum number of files that are queried concurrently.
 const QUERIES_MAX: usize = 32;
@@ -41,7 +43,7 @@ pub(crate) struct Permit<'a> {
     _in_flight: RwLockReadGuard<'a, ()>,
 }
 
-impl<C: Cluster> Mount<C> {
+impl Mount {
     /// Handles the leader's report, before the response that it came with.
     pub(crate) fn take_report(&self, report: Report<'_>) {
         self.space.take(&report);
@@ -77,6 +79,7 @@ impl<C: Cluster> Mount<C> {
     }
 
     /// Waits until the files are validated for the current tenure. The future may be dropped.
+    #[quorumfs_macros::compiled_once]
     pub(crate) async fn validate(&self) -> Result<(), FsError> {
         while self.needs_validation() {
             let validating = Box::pin(self.validate_once());
@@ -118,13 +121,13 @@ impl<C: Cluster> Mount<C> {
     }
 
     /// Returns the write handles that have been open, and not fenced, during the absence.
-    fn absent_writers(&self) -> Vec<Arc<OpenFile<Put<C>>>> {
+    fn absent_writers(&self) -> Vec<Arc<OpenFile<Put>>> {
         let mut files = self.open.files_with_closed();
         files.retain(|file| file.flags.write && !file.is_fenced() && file.open_inode.is_frozen());
         files
     }
 
-    fn has_lost_lock(&self, open_inode: &OpenInode<C>) -> bool {
+    fn has_lost_lock(&self, open_inode: &OpenInode) -> bool {
         // The lock of a file without a name ends if the file is freed, and has excluded nobody else.
         let is_unlinked = open_inode.is_unlinked();
         !is_unlinked
@@ -136,7 +139,7 @@ impl<C: Cluster> Mount<C> {
 
     /// Returns the number of `open_inode` if another client has changed it in a way that its writers do not
     /// expect.
-    async fn if_changed(&self, open_inode: OpenInode<C>) -> Result<Option<InodeNumber>, FsError> {
+    async fn if_changed(&self, open_inode: OpenInode) -> Result<Option<InodeNumber>, FsError> {
         let base = open_inode.state.lock().base.frozen();
         let is_exposed = base.is_some_and(|base| {
             base.seen.links > Some(0) && (!base.was_locked || self.has_lost_lock(&open_inode))
@@ -230,7 +233,7 @@ impl<C: Cluster> Mount<C> {
     /// it is fenced.
     pub(crate) async fn require_writable(
         &self,
-        file: &OpenFile<Put<C>>,
+        file: &OpenFile<Put>,
         kind: WriteKind,
     ) -> Result<(), FsError> {
         if file.open_inode.is_frozen() {
@@ -295,7 +298,7 @@ impl<C: Cluster> Mount<C> {
         &self,
         permit: &Permit<'_>,
         mut command: Command,
-        stored: &[C::Chunk],
+        stored: &[FreshChunk],
         through: u64,
     ) -> Result<Option<Outcome>, FsError> {
         // The condition comes last, because operations refer to each other by index.
@@ -319,7 +322,7 @@ impl<C: Cluster> Mount<C> {
     pub(crate) async fn send_change(
         &self,
         command: Command,
-        stored: &[C::Chunk],
+        stored: &[FreshChunk],
         began: &Period,
     ) -> Result<Outcome, FsError> {
         if !command.operations.iter().any(may_destroy) {

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use futures::future::try_join_all;
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::limits::DIRECTORY_REPLY_BYTES_MAX;
 use quorumfs_proto::query::EntryDetail;
 use quorumfs_proto::snapshot::SnapshotId;
@@ -103,9 +104,9 @@ impl Written {
 
     /// Chooses between the `current` version and the snapshots of `top`, the outermost directory within
     /// reach. Without `top`, snapshots are not used.
-    pub(super) async fn source<C: Cluster>(
+    pub(super) async fn source(
         &self,
-        cluster: &C,
+        cluster: &dyn Cluster,
         current: Option<Attributes>,
         top: Option<InodeNumber>,
     ) -> Result<Option<Source>, FsError> {
@@ -130,8 +131,8 @@ impl Written {
 
 /// Returns the version of `base` in a snapshot that completes a copy best: `base` itself, or else the first
 /// later one that is as long, or else the last earlier one.
-async fn best_snapshot<C: Cluster>(
-    cluster: &C,
+async fn best_snapshot(
+    cluster: &dyn Cluster,
     top: InodeNumber,
     base: &Attributes,
 ) -> Result<Option<Attributes>, FsError> {
@@ -153,12 +154,12 @@ async fn best_snapshot<C: Cluster>(
     Ok(later)
 }
 
-async fn version_in<C: Cluster>(cluster: &C, inode: InodeNumber) -> Result<Option<Attributes>, FsError> {
+async fn version_in(cluster: &dyn Cluster, inode: InodeNumber) -> Result<Option<Attributes>, FsError> {
     unless_rejected(cluster.ask(Query::attributes(inode)).await)
 }
 
 /// Returns the snapshots that have `directory`, newest first.
-async fn snapshots_of<C: Cluster>(cluster: &C, directory: InodeNumber) -> Result<Vec<SnapshotId>, FsError> {
+async fn snapshots_of(cluster: &dyn Cluster, directory: InodeNumber) -> Result<Vec<SnapshotId>, FsError> {
     let list = directory.in_snapshot(SnapshotId::LIST);
     let mut all = Vec::new();
     let mut after = Some(0);

@@ -32,6 +32,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::command::{NameUse, Privileges, Signature, Target};
 use quorumfs_proto::lease::{Allowance, Tenure, WriteTerms};
 use quorumfs_proto::limits::{FILE_BYTES_MAX, RESERVED_INODES_MAX};
@@ -51,7 +52,7 @@ use crate::state::pending::Waiting;
 use crate::state::queue::{Deferral, Entry, Quota, WriteBackQueue};
 use crate::state::space::Space;
 use crate::write::validation::may_destroy;
-use crate::{Cluster, Durability, OpenInode, Put};
+use crate::{Durability, OpenInode, Put};
 
 /// Maximum length of a deferred append. For a longer one, the commit costs little compared with the transfer.
 const APPEND_BYTES_MAX: usize = 128 << 10;
@@ -62,7 +63,7 @@ const BATCH_ENTRIES: u64 = 120;
 /// the unmount may fail, and the quorum may outlast the node.
 const LEAVING_TIME: Duration = Duration::from_secs(5);
 
-impl<C: Cluster> WriteBack<C> {
+impl WriteBack {
     /// Applies `operation` to the cache and queues it, if its call may return early and no other mount could
     /// observe the difference. The operations that follow it, `then`, must be those with which a new inode
     /// inherits its ACLs.
@@ -188,7 +189,7 @@ impl<C: Cluster> WriteBack<C> {
     /// Returns the open file `inode` if it has neither data nor locks, and its creation is still queued.
     /// Windows announces the length of each file that it copies. No application can rely on that being
     /// durable, because the file itself is not.
-    fn blank_file(&self, queue: &WriteBackQueue<OpenInode<C>>, inode: InodeNumber) -> Option<OpenInode<C>> {
+    fn blank_file(&self, queue: &WriteBackQueue<OpenInode>, inode: InodeNumber) -> Option<OpenInode> {
         let file = self.mount.open.find(inode)?;
         let is_blank = {
             let state = file.state.lock();
@@ -198,11 +199,7 @@ impl<C: Cluster> WriteBack<C> {
     }
 
     /// Returns the quota of `inode`, if only this mount can change the inode now.
-    pub(crate) fn own_quota(
-        &self,
-        queue: &WriteBackQueue<OpenInode<C>>,
-        inode: InodeNumber,
-    ) -> Option<Quota> {
+    pub(crate) fn own_quota(&self, queue: &WriteBackQueue<OpenInode>, inode: InodeNumber) -> Option<Quota> {
         let private = queue.quota_of_private(inode);
         private.or_else(|| Some(self.mount.cluster.write_lease(inode)?.quota))
     }
@@ -244,7 +241,7 @@ impl<C: Cluster> WriteBack<C> {
         match self.mount.options.durability {
             Durability::Fsync => !queue.is_empty() || !queue.appending().is_empty(),
             Durability::Close => {
-                let is_its_data = |(_, entry): &(_, Entry<OpenInode<C>>)| matches!(entry, Entry::Content { file, .. } if file.inode == inode);
+                let is_its_data = |(_, entry): &(_, Entry<OpenInode>)| matches!(entry, Entry::Content { file, .. } if file.inode == inode);
                 queue.changes(inode)
                     || queue.is_overdue()
                     || queue.appending().contains_key(&inode)
@@ -263,6 +260,7 @@ impl<C: Cluster> WriteBack<C> {
     }
 
     /// Commits the entries that must precede a change of `inode`. The caller must hold no commit lock.
+    #[quorumfs_macros::compiled_once]
     pub(crate) async fn commit_before(self: &Arc<Self>, inode: InodeNumber) -> Result<(), FsError> {
         if self.follows_queue(inode) {
             self.commit_queue().await
@@ -311,6 +309,7 @@ impl<C: Cluster> WriteBack<C> {
     /// # Errors
     /// As [`WriteBack::commit_queue`]; [`FsError::Io`] if a deferred change was rejected, until a caller who
     /// `may_unmount` has got that error.
+    #[quorumfs_macros::compiled_once]
     pub async fn prepare_to_leave(self: &Arc<Self>, may_unmount: bool) -> Result<(), FsError> {
         loop {
             self.stop_deferring();
@@ -334,12 +333,12 @@ impl<C: Cluster> WriteBack<C> {
 
     /// Defers the bytes written to `open_inode`, if its close may return before their commit. Returns false
     /// if they must be committed.
-    pub(crate) fn defer_content(self: &Arc<Self>, open_inode: &OpenInode<C>) -> bool {
+    pub(crate) fn defer_content(self: &Arc<Self>, open_inode: &OpenInode) -> bool {
         self.mount.options.durability == Durability::Fsync && self.append_content(open_inode, Waiting::Nobody)
     }
 
     /// Queues the dirty data of `open_inode`, if any. Returns false if the queue does not accept it.
-    pub(crate) fn append_content(self: &Arc<Self>, open_inode: &OpenInode<C>, waiting: Waiting) -> bool {
+    pub(crate) fn append_content(self: &Arc<Self>, open_inode: &OpenInode, waiting: Waiting) -> bool {
         {
             let state = open_inode.state.lock();
             // A shell closes one descriptor of a redirection before anything is written, so a truncation
@@ -387,7 +386,7 @@ impl<C: Cluster> WriteBack<C> {
     /// short, and both the durability mode and the queue allow it. Returns whether the append was deferred.
     pub(crate) fn defer_append(
         self: &Arc<Self>,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         data: &Bytes,
         privileges: Privileges,
     ) -> bool {
@@ -440,9 +439,9 @@ impl<C: Cluster> WriteBack<C> {
     /// returned.
     pub(crate) fn write_within_allowance(
         self: &Arc<Self>,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         length: u64,
-        write: impl FnOnce(&mut InodeState<Put<C>>),
+        write: impl FnOnce(&mut InodeState<Put>),
     ) -> bool {
         let (Some(lease), Some(terms)) = (self.mount.leases.lease_number(), self.mount.cluster.write_terms())
         else {
@@ -464,7 +463,7 @@ impl<C: Cluster> WriteBack<C> {
 
     /// Turns the rewrite of any file other than `inode` into an entry, because no deferred data may overtake
     /// it.
-    fn queue_other_rewrite(&self, queue: &mut WriteBackQueue<OpenInode<C>>, inode: InodeNumber) {
+    fn queue_other_rewrite(&self, queue: &mut WriteBackQueue<OpenInode>, inode: InodeNumber) {
         if let Some(other) = queue.rewrite().filter(|file| file.inode != inode) {
             self.add_appends(queue, other.inode);
         }
@@ -474,10 +473,10 @@ impl<C: Cluster> WriteBack<C> {
     /// `is_due`.
     fn note_unentered(
         self: &Arc<Self>,
-        leased: &mut Leased<C>,
-        open_inode: &OpenInode<C>,
-        state: &mut InodeState<Put<C>>,
-        is_due: impl FnOnce(&WriteBackQueue<OpenInode<C>>, u64) -> bool,
+        leased: &mut Leased,
+        open_inode: &OpenInode,
+        state: &mut InodeState<Put>,
+        is_due: impl FnOnce(&WriteBackQueue<OpenInode>, u64) -> bool,
     ) {
         let queue = &mut leased.queue;
         let bytes = state.pending().unentered_bytes();
@@ -496,7 +495,7 @@ impl<C: Cluster> WriteBack<C> {
     /// allow it. Returns the file's committed attributes if the truncation was deferred.
     pub(crate) fn defer_truncation(
         &self,
-        open_inode: &OpenInode<C>,
+        open_inode: &OpenInode,
         privileges: Privileges,
     ) -> Option<Attributes> {
         let settings = self.mount.cluster.write_terms()?.settings;
@@ -548,10 +547,10 @@ impl<C: Cluster> WriteBack<C> {
     /// Returns the current tenure if the queue can accept the file's unqueued data plus `more` bytes.
     fn admit(
         &self,
-        Leased { view, queue, .. }: &mut Leased<C>,
+        Leased { view, queue, .. }: &mut Leased,
         lease: u64,
-        open_inode: &OpenInode<C>,
-        state: &mut InodeState<Put<C>>,
+        open_inode: &OpenInode,
+        state: &mut InodeState<Put>,
         more: u64,
         waiting: Waiting,
     ) -> Option<Tenure> {
@@ -585,7 +584,7 @@ impl<C: Cluster> WriteBack<C> {
 
     /// Whether `bytes` more would make the queue over half full. Commits start then, so that applications
     /// need not wait for space.
-    fn is_half_full(&self, queue: &WriteBackQueue<OpenInode<C>>, bytes: u64) -> bool {
+    fn is_half_full(&self, queue: &WriteBackQueue<OpenInode>, bytes: u64) -> bool {
         let limits = self
             .mount
             .cluster
@@ -596,13 +595,13 @@ impl<C: Cluster> WriteBack<C> {
 
     /// Turns the deferred appends of `open_inode`, if any, into an entry, and returns the number of the last
     /// entry.
-    pub(crate) fn queue_appends(&self, open_inode: &OpenInode<C>) -> Option<u64> {
+    pub(crate) fn queue_appends(&self, open_inode: &OpenInode) -> Option<u64> {
         self.add_appends(&mut self.mount.leases.lock().queue, open_inode.inode)
     }
 
     /// Turns all deferred appends into entries, and records that other mounts may learn of all new inodes.
     /// Returns the number of the last entry, if any.
-    pub(super) fn expose(&self, queue: &mut WriteBackQueue<OpenInode<C>>) -> Option<u64> {
+    pub(super) fn expose(&self, queue: &mut WriteBackQueue<OpenInode>) -> Option<u64> {
         self.queue_other_appends(queue, None);
         queue.expose_all();
         (!queue.is_empty()).then(|| queue.last())
@@ -612,7 +611,7 @@ impl<C: Cluster> WriteBack<C> {
     /// lock of any file.
     pub(super) fn queue_other_appends(
         &self,
-        queue: &mut WriteBackQueue<OpenInode<C>>,
+        queue: &mut WriteBackQueue<OpenInode>,
         but: Option<InodeNumber>,
     ) {
         let others = Vec::from_iter(
@@ -627,7 +626,7 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    fn add_appends(&self, queue: &mut WriteBackQueue<OpenInode<C>>, inode: InodeNumber) -> Option<u64> {
+    fn add_appends(&self, queue: &mut WriteBackQueue<OpenInode>, inode: InodeNumber) -> Option<u64> {
         let file = &queue.take_appending(inode)?;
         let state = &mut *file.state.lock();
         // Later writes stay unsealed, so that they are still committed by age.
@@ -642,9 +641,9 @@ impl<C: Cluster> WriteBack<C> {
     /// hold no commit lock.
     pub(crate) async fn begin_direct_commit<'a>(
         self: &'a Arc<Self>,
-        open_inode: &'a OpenInode<C>,
+        open_inode: &'a OpenInode,
         scope: Scope,
-    ) -> Result<DirectCommit<'a, C>, FsError> {
+    ) -> Result<DirectCommit<'a>, FsError> {
         let direct = self.announce_direct_commit(open_inode, scope);
         self.commit_before(open_inode.inode).await?;
         Ok(direct)
@@ -653,9 +652,9 @@ impl<C: Cluster> WriteBack<C> {
     /// Like [`Self::begin_direct_commit`], but leaves it to the caller to wait for the queue.
     pub(crate) fn announce_direct_commit<'a>(
         &'a self,
-        open_inode: &'a OpenInode<C>,
+        open_inode: &'a OpenInode,
         scope: Scope,
-    ) -> DirectCommit<'a, C> {
+    ) -> DirectCommit<'a> {
         open_inode.begin_direct_commit();
         self.queue_appends(open_inode);
         let last = self.mount.dirty.seal(open_inode, scope);
@@ -669,7 +668,7 @@ impl<C: Cluster> WriteBack<C> {
 
     /// Returns the last pack that `direct` commits; the caller holds the commit lock. Bytes that were written
     /// during the wait are included, unless they would overtake an entry.
-    pub(crate) fn last_in_order(&self, direct: &DirectCommit<'_, C>) -> u64 {
+    pub(crate) fn last_in_order(&self, direct: &DirectCommit<'_>) -> u64 {
         let open_inode = direct.open_inode;
         let last = self.mount.dirty.seal(open_inode, direct.scope);
         if last > direct.last && self.follows_queue(open_inode.inode) {
@@ -694,15 +693,15 @@ fn is_surely_permitted(scope: quorumfs_proto::scope::Scope, operation: &Operatio
 /// Marks a commit that bypasses the queue as pending, including the time in which it waits for earlier
 /// entries. However the commit ends, remaining data is committed by age, and a file that is closed and clean
 /// is forgotten.
-pub(crate) struct DirectCommit<'a, C: Cluster> {
-    open: &'a OpenFiles<Put<C>>,
-    open_inode: &'a OpenInode<C>,
+pub(crate) struct DirectCommit<'a> {
+    open: &'a OpenFiles<Put>,
+    open_inode: &'a OpenInode,
     pub(crate) scope: Scope,
     /// The last pack that was sealed before the wait for the queue.
     pub(crate) last: u64,
 }
 
-impl<C: Cluster> Drop for DirectCommit<'_, C> {
+impl Drop for DirectCommit<'_> {
     fn drop(&mut self) {
         self.open_inode.end_direct_commit();
         self.open.remove_if_idle(self.open_inode);

@@ -19,6 +19,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
+use quorumfs_client::ClusterExt as _;
+use quorumfs_client::FreshChunk;
 use quorumfs_proto::command::{
     AttributeChanges, Condition, FileRange, IfExists, NewInode, NewKind, OpenBySender, Privileges,
     RenameMode, SetTime, Target, XattrMode,
@@ -33,12 +35,12 @@ use quorumfs_proto::{
 };
 
 use super::completion::{Damage, Source, Written, damaged, describe};
+use crate::OpenInode;
 use crate::mount::Mount;
 use crate::state::buffer::Pack;
 use crate::state::queue::Change;
 use crate::write::send::{ChunkRetries, entry_of};
 use crate::write::validation::unless_rejected;
-use crate::{Cluster, OpenInode};
 
 /// Maximum number of files whose names are remembered. The names take about 3 MiB of memory.
 const FILE_NAMES_MAX: usize = 32 << 10;
@@ -104,15 +106,15 @@ pub(super) struct Unborn {
 }
 
 /// Saves the files of rejected changes.
-pub struct RecoveryDirectory<C: Cluster> {
-    mount: Arc<Mount<C>>,
+pub struct RecoveryDirectory {
+    mount: Arc<Mount>,
     /// The names under which files were recently found. The cluster cannot supply them: a file does not
     /// record its directory.
     file_names: Mutex<Cache<InodeNumber, ParentAndName>>,
 }
 
-impl<C: Cluster> RecoveryDirectory<C> {
-    pub(crate) fn new(mount: Arc<Mount<C>>) -> Self {
+impl RecoveryDirectory {
+    pub(crate) fn new(mount: Arc<Mount>) -> Self {
         RecoveryDirectory {
             file_names: Mutex::new(Cache::new(FILE_NAMES_MAX)),
             mount,
@@ -221,7 +223,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
     pub(super) async fn store_copy(
         &self,
         inode: InodeNumber,
-        file: Option<&OpenInode<C>>,
+        file: Option<&OpenInode>,
         places: &[ParentAndName],
         recovery: &mut Recovery,
     ) -> Result<Option<String>, FsError> {
@@ -438,7 +440,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
 
     /// Whether `directory` and its ancestors have the parents and permissions that they had in `snapshot`.
     async fn has_same_access(&self, directory: InodeNumber, snapshot: SnapshotId) -> Result<bool, FsError> {
-        let cluster = &self.mount.cluster;
+        let cluster = &*self.mount.cluster;
         let mut at = directory;
         loop {
             let now = unless_rejected(cluster.ask(Query::attributes(at)).await)?;
@@ -584,7 +586,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
 
     /// Returns the place, the permissions and the ACL that the counterpart of `directory` gets.
     async fn original_of(&self, directory: InodeNumber) -> Result<(Unborn, Option<Bytes>), FsError> {
-        let cluster = &self.mount.cluster;
+        let cluster = &*self.mount.cluster;
         if let Some(found) = unless_rejected(cluster.ask(Query::attributes(directory)).await)?
             && let Some(place) = self.place_of(directory, found.parent).await?
         {
@@ -606,7 +608,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
     }
 
     async fn create_incident_directory(&self, owner: u32) -> Result<Stored, FsError> {
-        let cluster = &self.mount.cluster;
+        let cluster = &*self.mount.cluster;
         let mut name = format!("{}-{}", timestamp(cluster.now()), cluster.session());
         let create = Operation::Create {
             parent: Target::Inode(self.top()),
@@ -724,7 +726,7 @@ impl<C: Cluster> RecoveryDirectory<C> {
     }
 
     /// Sends a command again that a quota has refused.
-    async fn overdraw(&self, mut command: Command, stored: &[C::Chunk]) -> Result<Outcome, FsError> {
+    async fn overdraw(&self, mut command: Command, stored: &[FreshChunk]) -> Result<Outcome, FsError> {
         command.operations.push(Operation::Require(Condition::Recovering));
         self.mount.leases.send_command(command, stored, 0).await
     }

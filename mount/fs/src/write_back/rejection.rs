@@ -19,6 +19,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::command::{AttributeChanges, NameUse, NewKind, Target};
 use quorumfs_proto::conflict::{Intent, Seen};
 use quorumfs_proto::rules::xattrs::Access;
@@ -35,7 +36,7 @@ use crate::state::pending::Through;
 use crate::state::queue::Change;
 use crate::write::send::{Entries, Part, Requester, Source};
 use crate::write::validation::unless_rejected;
-use crate::{Cluster, Durability, OpenInode};
+use crate::{Durability, OpenInode};
 
 /// The state from the first rejection until the entries that followed it are decided.
 #[derive(Debug, Default)]
@@ -107,7 +108,7 @@ impl Incident {
     }
 }
 
-impl<C: Cluster> WriteBack<C> {
+impl WriteBack {
     /// Whether `change` sets the attributes of a file whose data is conflicting, or will be.
     pub(super) fn belongs_to_conflicting(&self, change: &Change, incident: &Incident) -> bool {
         let was_conflicting = incident.rules.lock().conflicting.contains(&change.subject);
@@ -118,7 +119,7 @@ impl<C: Cluster> WriteBack<C> {
     }
 
     /// Returns the file `inode` if it has pending data that must not be committed.
-    fn doomed_file(&self, inode: InodeNumber, incident: &Incident) -> Option<OpenInode<C>> {
+    fn doomed_file(&self, inode: InodeNumber, incident: &Incident) -> Option<OpenInode> {
         let file = self.mount.open.find(inode)?;
         let (is_conflicting, queued) = {
             let state = file.state.lock();
@@ -341,7 +342,7 @@ impl<C: Cluster> WriteBack<C> {
     /// Like [`Self::reject_change`], for the data of `file`. The caller holds the commit lock.
     pub(super) async fn reject_content(
         &self,
-        file: &OpenInode<C>,
+        file: &OpenInode,
         error: Option<FsError>,
         was_sent: bool,
         incident: &mut Incident,
@@ -371,7 +372,7 @@ impl<C: Cluster> WriteBack<C> {
     /// lock.
     pub(crate) async fn settle_failure(
         &self,
-        file: &OpenInode<C>,
+        file: &OpenInode,
         packs: &[Arc<Pack>],
         mut error: FsError,
     ) -> FsError {
@@ -411,7 +412,7 @@ impl<C: Cluster> WriteBack<C> {
     /// commit lock.
     async fn save_content(
         &self,
-        file: &OpenInode<C>,
+        file: &OpenInode,
         error: Option<FsError>,
         recovery: &mut Recovery,
     ) -> Result<(), FsError> {
@@ -490,7 +491,7 @@ impl<C: Cluster> WriteBack<C> {
 
     /// Whether `file` had no name when it was written, or was deleted through this mount, and has ended with
     /// the session. No other mount is involved then, and later entries cannot depend on the data.
-    async fn is_freed_temporary(&self, file: &OpenInode<C>) -> Result<bool, FsError> {
+    async fn is_freed_temporary(&self, file: &OpenInode) -> Result<bool, FsError> {
         let was_named = file
             .state
             .lock()
@@ -509,7 +510,7 @@ impl<C: Cluster> WriteBack<C> {
 
     /// If all queued data of `file` was appended, appends it at the file's current end. Returns whether it
     /// did.
-    async fn append_late(&self, file: &OpenInode<C>) -> Result<bool, FsError> {
+    async fn append_late(&self, file: &OpenInode) -> Result<bool, FsError> {
         self.queue_appends(file);
         let Some((packs, privileges)) = file.state.lock().pending().queued_appends() else {
             return Ok(false);

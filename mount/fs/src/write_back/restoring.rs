@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use quorumfs_client::Client;
+use quorumfs_client::{Client, ClusterExt as _};
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::{Command, FsError, InodeNumber, Operation, Outcome, Query};
 
@@ -16,15 +16,16 @@ use crate::handles::InodeState;
 use crate::state::flights::Settles;
 use crate::state::queue::Entry;
 use crate::write::validation::unless_rejected;
-use crate::{Cluster, OpenFlags, OpenInode};
+use crate::{OpenFlags, OpenInode};
 
 /// A content version that no file has, so that validation finds the file changed.
 const NO_VERSION: u64 = u64::MAX;
 
-impl WriteBack<Client> {
+impl WriteBack {
     /// Finds out what has become of the locks and of the commands in flight, and restores the rest.
-    pub(crate) async fn return_with(&self, mut contents: Contents) -> Result<(), FsError> {
-        let (client, progress) = (&self.mount.cluster, &mut contents.progress);
+    /// `client` is the cluster of this filesystem.
+    pub(crate) async fn return_with(&self, client: &Client, mut contents: Contents) -> Result<(), FsError> {
+        let progress = &mut contents.progress;
         'claims: for inodes in &progress.claims {
             for &from in &progress.lockers {
                 let inodes = inodes.clone();
@@ -56,11 +57,9 @@ impl WriteBack<Client> {
         self.restore(&contents, &results);
         Ok(())
     }
-}
 
-impl<C: Cluster> WriteBack<C> {
     /// Makes the files of `contents` open and dirty again. Nothing commits them yet.
-    fn restore_files(&self, contents: &Contents) -> BTreeMap<InodeNumber, OpenInode<C>> {
+    fn restore_files(&self, contents: &Contents) -> BTreeMap<InodeNumber, OpenInode> {
         let mut files = BTreeMap::new();
         for (inode, saved) in &contents.progress.files {
             let file = self.mount.open.acquire(*inode);

@@ -22,11 +22,11 @@ use super::WriteBack;
 use super::recovery::timestamp;
 use super::saved::{Contents, FileState, Progress, Saving, Writer};
 use super::saved_directory::Directory;
+use crate::OpenInode;
 use crate::mount::claims::claims_of;
 use crate::state::flights::Table;
 use crate::state::pending::saved::{Remainder, SavedBounds};
 use crate::state::queue::{Entry, WriteBackQueue};
-use crate::{Cluster, OpenInode};
 
 /// Where the changes are that a mount had accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,40 +40,29 @@ pub enum Safety {
 }
 
 /// The part of the pending changes that a save has.
-pub(super) struct Extent<C: Cluster> {
+pub(super) struct Extent {
     pub(super) id: u64,
     /// The number of the last entry.
     pub(super) last: u64,
-    pub(super) files: BTreeMap<InodeNumber, (OpenInode<C>, SavedBounds)>,
+    pub(super) files: BTreeMap<InodeNumber, (OpenInode, SavedBounds)>,
     /// The progress as it was read, until a replay has restored the changes.
     pub(super) unrestored: Option<Progress>,
 }
 
 /// The save of a mount.
-pub(super) struct Saves<C: Cluster> {
+#[derive(Default)]
+pub(super) struct Saves {
     /// Held while the disk is accessed, so only blocking threads take it.
     disk: Mutex<Option<Directory>>,
     /// Taken after `disk`, and before all other locks.
-    pub(super) extent: Mutex<Option<Extent<C>>>,
+    pub(super) extent: Mutex<Option<Extent>>,
     /// Whether a save was kept. A mount that has lost its access would otherwise leave one for each write.
     has_kept: AtomicBool,
     has_failed: AtomicBool,
-    this: std::sync::OnceLock<Weak<WriteBack<C>>>,
+    this: std::sync::OnceLock<Weak<WriteBack>>,
 }
 
-impl<C: Cluster> Default for Saves<C> {
-    fn default() -> Self {
-        Saves {
-            disk: Mutex::default(),
-            extent: Mutex::default(),
-            has_kept: AtomicBool::default(),
-            has_failed: AtomicBool::default(),
-            this: std::sync::OnceLock::new(),
-        }
-    }
-}
-
-impl<C: Cluster> WriteBack<C> {
+impl WriteBack {
     /// Lets this queue be saved. Must be called before any change is accepted.
     pub(crate) fn enable_saving(self: &Arc<Self>) {
         let this = self.saves.this.get_or_init(|| Arc::downgrade(self)).clone();
@@ -89,7 +78,7 @@ impl<C: Cluster> WriteBack<C> {
     fn on_disk<T: Send + 'static>(
         &self,
         step: fn(&Self, &mut Option<Directory>) -> T,
-    ) -> impl Future<Output = Option<T>> + Send + use<C, T> {
+    ) -> impl Future<Output = Option<T>> + Send + use<T> {
         let running = self
             .saves
             .this
@@ -116,7 +105,7 @@ impl<C: Cluster> WriteBack<C> {
         self.mount.flights.lock().is_watched
     }
 
-    pub(super) fn is_saved(&self, file: &OpenInode<C>) -> bool {
+    pub(super) fn is_saved(&self, file: &OpenInode) -> bool {
         let extent = self.saves.extent.lock();
         let saved = extent.as_ref().and_then(|extent| extent.files.get(&file.inode));
         saved.is_some_and(|(file, saved)| file.state.lock().pending().remainder_of(saved).is_some())
@@ -128,8 +117,8 @@ impl<C: Cluster> WriteBack<C> {
         let queue = &self.mount.leases.lock().queue;
         // Under the lock of the queue, because data moves there from the files.
         let mut dirty = self.mount.dirty.open_inodes();
-        dirty.retain(is_worth_saving::<C>);
-        let is_within = |extent: &Extent<C>, file: &OpenInode<C>| {
+        dirty.retain(is_worth_saving);
+        let is_within = |extent: &Extent, file: &OpenInode| {
             let saved = extent.files.get(&file.inode);
             saved.is_some_and(|(own, saved)| {
                 Arc::ptr_eq(own, file) && file.state.lock().pending().is_within(saved)
@@ -197,19 +186,13 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    fn capture(&self, saving: &Saving) -> (Contents, Extent<C>) {
+    fn capture(&self, saving: &Saving) -> (Contents, Extent) {
         let mut flights = self.mount.flights.lock();
         flights.is_watched = true;
         let queue = &mut self.mount.leases.lock().queue;
         self.queue_other_appends(queue, None);
         let (mut files, mut data) = (BTreeMap::new(), BTreeMap::new());
-        for file in self
-            .mount
-            .dirty
-            .open_inodes()
-            .into_iter()
-            .filter(is_worth_saving::<C>)
-        {
+        for file in self.mount.dirty.open_inodes().into_iter().filter(is_worth_saving) {
             let saved = {
                 let state = &mut *file.state.lock();
                 self.mount.dirty.put_all(&file, state);
@@ -253,12 +236,7 @@ impl<C: Cluster> WriteBack<C> {
         (contents, extent)
     }
 
-    fn progress(
-        &self,
-        extent: &Extent<C>,
-        flights: &Table,
-        queue: &WriteBackQueue<OpenInode<C>>,
-    ) -> Progress {
+    fn progress(&self, extent: &Extent, flights: &Table, queue: &WriteBackQueue<OpenInode>) -> Progress {
         let mount = &self.mount;
         let session = mount.cluster.session();
         let mut files = BTreeMap::new();
@@ -313,7 +291,7 @@ impl<C: Cluster> WriteBack<C> {
         }
     }
 
-    fn state_of(&self, file: &OpenInode<C>, saved: Option<&SavedBounds>) -> Option<(InodeNumber, FileState)> {
+    fn state_of(&self, file: &OpenInode, saved: Option<&SavedBounds>) -> Option<(InodeNumber, FileState)> {
         let mount = &self.mount;
         let has_lost_lock = mount
             .lock_table
@@ -428,6 +406,6 @@ impl<C: Cluster> WriteBack<C> {
 }
 
 /// The data of a file without a name ends with its processes anyway, unless the queue has yet to remove it.
-fn is_worth_saving<C: Cluster>(file: &OpenInode<C>) -> bool {
+fn is_worth_saving(file: &OpenInode) -> bool {
     !file.is_unlinked() || file.has_queued_data()
 }

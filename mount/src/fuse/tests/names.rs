@@ -23,9 +23,9 @@ const ROOT: InodeNumber = InodeNumber::ROOT;
 /// repeatedly while `calls` runs.
 fn meanwhile<Running: Future<Output = ()> + Send>(
     cluster: &Arc<MemoryCluster>,
-    other: &Arc<Filesystem<Connection>>,
+    other: &Arc<Filesystem>,
     runtime: &tokio::runtime::Runtime,
-    change: impl Fn(Arc<Filesystem<Connection>>, u64) -> Running + Sync,
+    change: impl Fn(Arc<Filesystem>, u64) -> Running + Sync,
     calls: impl FnOnce(),
 ) {
     let stopped = AtomicBool::new(false);
@@ -47,7 +47,7 @@ fn meanwhile<Running: Future<Output = ()> + Send>(
 }
 
 /// Makes `name` a file with `bytes`.
-async fn put(fs: &Arc<Filesystem<Connection>>, name: &[u8], bytes: &[u8]) {
+async fn put(fs: &Arc<Filesystem>, name: &[u8], bytes: &[u8]) {
     let flags = OpenFlags::from(libc::O_RDWR);
     let Ok((_, opened)) = fs.create_for(0, ROOT, name, NEW_FILE, flags).await else {
         return; // It exists.

@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 
+use quorumfs_memory::Connection;
 use quorumfs_tests::posix::{errno, lock_range, open_to_lock};
 use quorumfs_tests::process::spawn;
 
@@ -71,7 +72,7 @@ fn wal_database_has_one_host() {
         next.expect("select count(*) from t", &(2 * round + 2).to_string());
         next.expect("pragma integrity_check", "ok");
         if end == "eviction" {
-            mounts[0].filesystem.cluster().renew(3);
+            Connection::of(mounts[0].filesystem.cluster()).renew(3);
             host.0.kill().unwrap();
             host.close();
         }

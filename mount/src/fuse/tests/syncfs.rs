@@ -6,7 +6,7 @@ use quorumfs_proto::command::Privileges;
 use super::*;
 
 /// Leaves a byte uncommitted. It bypasses the kernel, because a child would flush an inherited descriptor.
-async fn write_pending(fs: &Arc<Filesystem<Connection>>, name: &str) {
+async fn write_pending(fs: &Arc<Filesystem>, name: &str) {
     let new = NewFile {
         mode: 0o644,
         umask: 0,

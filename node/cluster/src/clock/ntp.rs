@@ -81,6 +81,7 @@ impl NtpServers {
     }
 
     /// Queries the servers that are due. Returns the best estimate, or the reason why there is none.
+    #[quorumfs_macros::compiled_once]
     pub async fn ask(&mut self) -> Result<Sample, String> {
         self.round += 1;
         let mut reasons = self.find().await;

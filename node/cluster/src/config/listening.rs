@@ -40,6 +40,7 @@ impl ListenerNames {
     }
 
     /// Waits until a name stands for another address of this machine, and describes the change.
+    #[quorumfs_macros::compiled_once]
     pub async fn moved(&self) -> String {
         while !self.0.is_empty() {
             tokio::time::sleep(CHECK_INTERVAL).await;

@@ -96,6 +96,7 @@ impl HealthMonitor {
 
     /// Requests every member's status now, and confirms the leader if the reports leave doubt. Takes at most
     /// 4 s.
+    #[quorumfs_macros::compiled_once]
     pub async fn refresh(&self) {
         let began = Instant::now();
         let due = self.index_due();
@@ -171,6 +172,7 @@ impl HealthMonitor {
 
     /// Asks the leader to confirm its leadership with a quorum, within 2 s. [`Self::why_no_leader`] returns
     /// the result.
+    #[quorumfs_macros::compiled_once]
     pub async fn confirm_leader(&self) {
         let began = Instant::now();
         let term = self.context.consensus.term();

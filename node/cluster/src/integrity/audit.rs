@@ -118,11 +118,13 @@ impl Auditor {
     ///
     /// # Errors
     /// [`ProposeError`] if the entry cannot be committed.
+    #[quorumfs_macros::compiled_once]
     pub async fn begin(&self) -> Result<(), ProposeError> {
         self.context.propose(LogBody::Audit).await.map(drop)
     }
 
     /// Waits until this node is found to differ from a majority, and returns the audit's log index.
+    #[quorumfs_macros::compiled_once]
     pub async fn contradicted(&self) -> u64 {
         *self.contradicted.wait().await
     }

@@ -175,6 +175,7 @@ impl Sweeper {
 
     /// Frees the chunks of failed writes, and compacts the segments of recently freed chunks, now instead of
     /// later.
+    #[quorumfs_macros::compiled_once]
     pub async fn hurry(&self) {
         if self
             .discarded_at
@@ -242,6 +243,7 @@ impl Sweeper {
 
     /// Discards this node's replica of a chunk if the chunk is dead; returns the bytes of disk that were
     /// freed.
+    #[quorumfs_macros::compiled_once]
     pub async fn delete(&self, id: ChunkId) -> Result<u64, DeleteError> {
         let opened = self.context.content.require_opened();
         // Check this before the barrier, so that the view below includes the session that stored the chunk.

@@ -59,6 +59,7 @@ pub type WaitReason = Arc<Mutex<Option<String>>>;
 pub type Invitation = Arc<Mutex<Option<Membership>>>;
 
 /// Polls the members until this node's cluster is known, and stores the result durably.
+#[quorumfs_macros::compiled_once]
 pub async fn find_membership(
     config: &Config,
     directory: &DataDirectory,

@@ -140,12 +140,14 @@ impl MembershipChanges {
 
     /// Waits for any change of the membership in progress, and keeps others from starting while the result
     /// lives.
+    #[quorumfs_macros::compiled_once]
     pub async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.changing.lock().await
     }
 
     /// Adds `member` as a learner and returns all members. Idempotent. `knows` is the highest feature level
     /// that the node supports.
+    #[quorumfs_macros::compiled_once]
     pub async fn add_learner(
         &self,
         member: &Member,
@@ -242,6 +244,7 @@ impl MembershipChanges {
     }
 
     /// Adds the node that is waiting at `address`, and notifies it.
+    #[quorumfs_macros::compiled_once]
     pub async fn invite(&self, address: &str) -> Result<Member, ChangeError> {
         self.must_lead()?;
         let (found, knows) = self.identify(address).await.map_err(|reason| {
@@ -290,6 +293,7 @@ impl MembershipChanges {
     }
 
     /// Returns the layout table, including all changes that earlier leaders have committed.
+    #[quorumfs_macros::compiled_once]
     pub async fn latest_table(&self) -> Result<Option<Arc<LayoutTable>>, ChangeError> {
         let confirmed = self.context.consensus.barrier().await;
         self.must_lead()?;
@@ -298,6 +302,7 @@ impl MembershipChanges {
     }
 
     /// Logs a change of the table whose epoch is `based_on`. Returns false if another change came first.
+    #[quorumfs_macros::compiled_once]
     pub async fn change_layout(&self, based_on: u64, change: LayoutChange) -> Result<bool, ChangeError> {
         match self
             .context

@@ -53,6 +53,7 @@ pub enum NewerHistory {
 ///
 /// # Errors
 /// Fails if a majority is alive, or if the node's log or metadata is corrupt.
+#[quorumfs_macros::compiled_once]
 pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String> {
     require_known_formats(&config.data)?;
     let directory = DataDirectory::inspect(&config.data, config.slot)?;
@@ -152,6 +153,7 @@ pub async fn recover(config: &Config, consent: Consent) -> anyhow::Result<String
 /// # Errors
 /// Fails without changing anything unless a running node confirms that this node's state is not needed. A
 /// data directory that belongs to no cluster needs no confirmation, and is left unchanged.
+#[quorumfs_macros::compiled_once]
 pub async fn rejoin(config: &Config, newer: NewerHistory) -> anyhow::Result<String> {
     const READY: &str = "Start this node as usual. It joins the running cluster, and the other nodes fetch their missing data from \
      it. To retire it, use `quorumfs members remove`, which waits until they have that data.\n";

@@ -120,6 +120,7 @@ impl Relocations {
 
     /// Updates the addresses from the members that were `found`, and commits any changes if this node leads.
     /// Returns a warning if two nodes have the same identity.
+    #[quorumfs_macros::compiled_once]
     pub async fn settle(&self, mut found: Vec<Member>) -> Option<String> {
         found.push(self.own.clone());
         let recorded = self.context.consensus.members();

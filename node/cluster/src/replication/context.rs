@@ -97,6 +97,7 @@ impl Context {
     ///
     /// # Errors
     /// [`ProposeError`] if that takes long, or this node does not lead.
+    #[quorumfs_macros::compiled_once]
     pub async fn first_raise(&self) -> Result<(), ProposeError> {
         let consensus = &self.consensus;
         let is_raised = || {
@@ -128,6 +129,7 @@ impl Context {
     }
 
     /// Timestamps and commits a command that references no chunks. Only the leader can do this.
+    #[quorumfs_macros::compiled_once]
     pub async fn propose(&self, body: LogBody) -> Result<ApplyResult, ProposeError> {
         self.first_raise().await?;
         self.propose_at_any_level(body).await
@@ -143,6 +145,7 @@ impl Context {
     ///
     /// # Errors
     /// The reason, if that takes more than a few seconds or no quorum confirms the leader.
+    #[quorumfs_macros::compiled_once]
     pub async fn catch_up(&self) -> Result<(), String> {
         let consensus = &self.consensus;
         let reach = async {

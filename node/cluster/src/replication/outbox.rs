@@ -44,6 +44,7 @@ impl Default for Outbox {
 
 impl Outbox {
     /// Waits, in order of arrival, for a place for the chunk `id`. Returns `None` if that takes too long.
+    #[quorumfs_macros::compiled_once]
     pub async fn enter(&self, id: ChunkId) -> Option<OutboxPlace> {
         let permit = tokio::time::timeout(WAIT_MAX, Arc::clone(&self.free).acquire_owned());
         let permit = permit.await.ok()?.expect("the semaphore is never closed");

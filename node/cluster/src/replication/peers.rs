@@ -200,6 +200,7 @@ impl PeerChunks {
 
     /// Fetches the blocks of `id` that contain the bytes `offset..offset + length` from `from`, and verifies
     /// their CRCs.
+    #[quorumfs_macros::compiled_once]
     pub async fn fetch(
         &self,
         from: &Member,
@@ -288,6 +289,7 @@ impl PeerChunks {
     }
 
     /// Returns, for each chunk in `ids`, whether the peer `at` has the chunk on disk.
+    #[quorumfs_macros::compiled_once]
     pub async fn held(&self, at: &Member, ids: &[ChunkId]) -> Result<Vec<bool>, String> {
         let mut held = Vec::with_capacity(ids.len());
         for page in ids.chunks(HELD_IDS_MAX) {
@@ -304,6 +306,7 @@ impl PeerChunks {
 
     /// Returns for each of the `chunks` of a command whether `at` has it on disk, with the declared SHA-256
     /// and length.
+    #[quorumfs_macros::compiled_once]
     pub async fn held_as_declared(&self, at: &Member, chunks: &[&NewChunk]) -> Result<Vec<bool>, String> {
         let ids = Vec::from_iter(chunks.iter().map(|chunk| chunk.id));
         let digests = Vec::from_iter(chunks.iter().map(|chunk| ChunkDigest {
@@ -338,6 +341,7 @@ impl PeerChunks {
 
     /// Makes `at` verify at most [`VERIFY_IDS_MAX`] chunks on its disk. The peer repairs any corrupt replicas
     /// itself.
+    #[quorumfs_macros::compiled_once]
     pub async fn verify(&self, at: &Member, ids: &[ChunkId]) -> Result<Vec<ReplicaCheck>, String> {
         let peer = self.transport.member(at, Purpose::Control);
         let request = VerifyChunksRequest {

@@ -26,6 +26,7 @@ pub async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
 }
 
 /// Asks the node at `address` who it is. Fails if its release is too old to work with.
+#[quorumfs_macros::compiled_once]
 pub async fn hello(
     transport: &Transport,
     address: &str,

@@ -57,6 +57,7 @@ impl DirectWriter {
     ///
     /// # Errors
     /// Fails if direct writes are not possible. The file is unchanged in that case.
+    #[quorumfs_macros::compiled_once]
     pub async fn open(path: &Path, end: u64) -> io::Result<DirectWriter> {
         let (file, last) = open_at(path, end)?;
         let mut writer = DirectWriter {
@@ -101,6 +102,7 @@ impl DirectWriter {
     ///
     /// # Errors
     /// Any I/O error. The state on disk is then unknown.
+    #[quorumfs_macros::compiled_once]
     pub async fn write(&mut self, at: u64, bytes: &[u8]) -> io::Result<()> {
         assert!(
             self.continues_at(at),

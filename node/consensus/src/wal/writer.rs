@@ -190,6 +190,7 @@ impl WalWriter {
     }
 
     /// Runs until [`Operation::Stop`], or until a write or flush fails.
+    #[quorumfs_macros::compiled_once]
     pub async fn run(mut self) {
         loop {
             let first = if self.sealed {

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use quorumfs_api::files::{MODE_HEADER, OWNER_HEADER};
-use quorumfs_client::Client;
 use quorumfs_fs::{Destination, Detached, NewFile};
 use quorumfs_proto::command::{
     AttributeChanges, IfExists, NewInode, NewKind, OpenBySender, RenameMode, SetTime, Target,
@@ -305,7 +304,7 @@ struct Running {
 /// A copy that has no name yet.
 enum Unnamed {
     File(OpenFile, NewFile),
-    Tree(Detached<Client>),
+    Tree(Detached),
 }
 
 impl Running {
@@ -432,7 +431,7 @@ impl Running {
     }
 
     /// Copies a directory, recursively if `depth` is infinity.
-    async fn copy_tree(&self, source: &Attributes, depth: Depth) -> Result<Detached<Client>, ApiError> {
+    async fn copy_tree(&self, source: &Attributes, depth: Depth) -> Result<Detached, ApiError> {
         let create = Operation::CreateDetached {
             parent: Target::Inode(self.parent),
             inode: self.new_inode(NewKind::Directory, source),

@@ -24,8 +24,8 @@ use std::time::Duration;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quorumfs_client::Client;
 use quorumfs_flow::Activity;
 use quorumfs_fs::interrupt::run_interrupted;
 use quorumfs_fs::{Filesystem, Handle, Pending};
@@ -120,7 +120,7 @@ impl Caller {
 #[derive(Clone)]
 pub(crate) struct Access {
     pub(crate) caller: Caller,
-    filesystem: Arc<Filesystem<Client>>,
+    filesystem: Arc<Filesystem>,
     pub(crate) timeout: Duration,
     seen: Arc<Mutex<Seen>>,
     /// See [`Access::building`].
@@ -161,9 +161,9 @@ impl Access {
     /// runs only while no chunk upload makes progress.
     async fn call<T: 'static, Work: Pending<T>>(
         &self,
-        call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
+        call: impl FnOnce(Arc<Filesystem>) -> Work,
     ) -> Result<T, CallError> {
-        self.call_while(self.filesystem.cluster().put_progress(), call)
+        self.call_while(&self.filesystem.cluster().put_progress(), call)
             .await
     }
 
@@ -171,7 +171,7 @@ impl Access {
     async fn call_while<T: 'static, Work: Pending<T>>(
         &self,
         progress: &Activity,
-        call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
+        call: impl FnOnce(Arc<Filesystem>) -> Work,
     ) -> Result<T, CallError> {
         if self
             .caller
@@ -185,9 +185,15 @@ impl Access {
             ));
         }
         let call = call(Arc::clone(&self.filesystem));
-        let call = ToEnd::with(call, |mut call| {
-            Box::pin(async move { run_interrupted(Pin::new(&mut call)).await })
-        });
+        self.wait_for(progress, ToEnd::with(call, as_interrupted)).await
+    }
+
+    /// The part of [`Access::call_while`] that is compiled for each type of result, and not for each call.
+    async fn wait_for<T>(
+        &self,
+        progress: &Activity,
+        call: ToEnd<Result<T, FsError>>,
+    ) -> Result<T, CallError> {
         match progress.timeout(self.timeout, call).await {
             Some(Err(FsError::TimedOut)) | None => Err(CallError::Unavailable(self.unavailable_reason())),
             Some(result) => result.map_err(CallError::Rejected),
@@ -197,7 +203,7 @@ impl Access {
     /// Like [`Access::call`], for a call that changes the filesystem.
     async fn change<T: 'static, Work: Pending<T>>(
         &self,
-        call: impl FnOnce(Arc<Filesystem<Client>>) -> Work,
+        call: impl FnOnce(Arc<Filesystem>) -> Work,
     ) -> Result<T, CallError> {
         match self.call(call).await {
             // The session ended during the call, so the cluster cannot report the outcome.
@@ -227,14 +233,19 @@ impl Access {
     }
 }
 
+/// Continues a call whose request has ended.
+fn as_interrupted<T: 'static>(mut call: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+    Box::pin(async move { run_interrupted(Pin::new(&mut call)).await })
+}
+
 /// An open file. Dropping it closes the file and discards writes that were not committed.
 pub(crate) struct OpenFile {
-    filesystem: Arc<Filesystem<Client>>,
+    filesystem: Arc<Filesystem>,
     pub(crate) handle: Handle,
 }
 
 impl OpenFile {
-    fn new(filesystem: Arc<Filesystem<Client>>, handle: Handle) -> OpenFile {
+    fn new(filesystem: Arc<Filesystem>, handle: Handle) -> OpenFile {
         OpenFile { filesystem, handle }
     }
 

@@ -23,6 +23,7 @@ impl Gateway {
     ///
     /// # Errors
     /// 409 if the path leads through something else than directories.
+    #[quorumfs_macros::compiled_once]
     pub async fn provide_directory(&self, path: &[Name], owner: Option<Owner>) -> Result<bool, ApiError> {
         let access = self.access(Rights::unchecked(&[])).await?;
         Ok(provide(access, path, owner).await?.1)
@@ -32,6 +33,7 @@ impl Gateway {
     ///
     /// # Errors
     /// 503 if the cluster is unavailable.
+    #[quorumfs_macros::compiled_once]
     pub async fn find_directory(&self, path: &[Name]) -> Result<Option<Attributes>, ApiError> {
         self.access(Rights::unchecked(&[]))
             .await?
@@ -44,6 +46,7 @@ impl Gateway {
     ///
     /// # Errors
     /// As for [`Gateway::provide_directory`].
+    #[quorumfs_macros::compiled_once]
     pub async fn provide_home(
         &self,
         path: &[Name],
@@ -72,6 +75,7 @@ impl Gateway {
     ///
     /// # Errors
     /// As for [`Gateway::provide_directory`].
+    #[quorumfs_macros::compiled_once]
     pub async fn provide_team_folder(
         &self,
         path: &[Name],
@@ -105,6 +109,7 @@ impl Gateway {
     ///
     /// # Errors
     /// 409 if something else has that name.
+    #[quorumfs_macros::compiled_once]
     pub async fn grant_directory(&self, token: u64, name: &Name) -> Result<(), ApiError> {
         let access = self.access(Rights::unchecked(&[])).await?;
         let (directory, _) = provide(access.clone(), std::slice::from_ref(name), None).await?;
@@ -118,6 +123,7 @@ impl Gateway {
     ///
     /// # Errors
     /// Also 503.
+    #[quorumfs_macros::compiled_once]
     pub async fn require_listable(&self, rights: Rights, path: &[Name]) -> Result<(), ApiError> {
         if !rights.is_restricted() {
             return Ok(());
@@ -140,6 +146,7 @@ impl Gateway {
     ///
     /// # Errors
     /// 503 if the cluster is unavailable.
+    #[quorumfs_macros::compiled_once]
     pub async fn is_listable(&self, rights: Rights, depth: usize, path: &[Name]) -> Result<bool, ApiError> {
         let is_reached = rights.top_depth(path) <= path.len();
         let access = self.access(rights).await?;

@@ -39,7 +39,6 @@ use std::time::Duration;
 use axum::http::Uri;
 use futures::future::BoxFuture;
 use quorumfs_api::files::StatusPublicBucket;
-use quorumfs_client::Client;
 use quorumfs_fs::{Filesystem, FsOptions};
 use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::{InodeNumber, Name};
@@ -100,7 +99,7 @@ pub enum ClientHandle {
         reason: String,
     },
     /// The filesystem is available.
-    Ready(Arc<Filesystem<Client>>),
+    Ready(Arc<Filesystem>),
 }
 
 /// The facts that a backup of a directory saves, and that no filesystem query returns.

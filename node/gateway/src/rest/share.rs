@@ -160,6 +160,7 @@ impl Gateway {
     /// # Errors
     /// 400 for the root and for `.snapshots`, 404 if the path does not exist, and 409 if it is neither a file
     /// nor a directory.
+    #[quorumfs_macros::compiled_once]
     pub async fn find_shared(
         &self,
         path: &[Name],
@@ -214,6 +215,7 @@ impl Gateway {
     ///
     /// # Errors
     /// Those of a download, without details about other files or the cluster.
+    #[quorumfs_macros::compiled_once]
     pub async fn serve_share(
         &self,
         share: Share,

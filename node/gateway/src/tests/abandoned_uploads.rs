@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::object::{ObjectChange, ObjectRecord};
 
 use super::*;

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use http_body_util::BodyExt as _;
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::Attributes;
 use quorumfs_proto::command::{AttributeChanges, SetTime};
 

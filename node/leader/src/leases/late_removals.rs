@@ -111,6 +111,7 @@ impl Leases {
 impl LateRemoval<'_> {
     /// Returns a mount that uses one of the files, with that file, or one that has not answered in time.
     /// Returns `None` if every other mount is absent, or has confirmed that it uses none.
+    #[quorumfs_macros::compiled_once]
     pub async fn user(&mut self, sessions: &SessionTracker) -> Option<(SessionId, Option<InodeNumber>)> {
         let leases = self.leases;
         let mut requests = Vec::new();

@@ -110,6 +110,7 @@ impl Rebalancer {
     }
 
     /// Sets how long a member or a disk may be absent before its data is rebuilt. `None` means never.
+    #[quorumfs_macros::compiled_once]
     pub async fn set_rebuild_after(&self, rebuild_after_s: Option<u32>) -> Result<(), ChangeError> {
         if rebuild_after_s == Some(0) {
             return Err(ChangeError::Refused(
@@ -131,6 +132,7 @@ impl Rebalancer {
 
     /// Suspends rebuilding for the member during `duration`, even if it has begun. `None` ends the
     /// maintenance.
+    #[quorumfs_macros::compiled_once]
     pub async fn set_maintenance(&self, slot: Slot, duration: Option<Duration>) -> Result<(), ChangeError> {
         let seconds = duration.map(|duration| i64::try_from(duration.as_secs()).unwrap_or(i64::MAX));
         let until_s = seconds.map(|seconds| self.context.stamps.now().seconds.saturating_add(seconds));
@@ -145,6 +147,7 @@ impl Rebalancer {
     }
 
     /// Changes the zone or the weight of a member.
+    #[quorumfs_macros::compiled_once]
     pub async fn set_member(&self, slot: Slot, change: MemberChange) -> Result<(), ChangeError> {
         self.edit_record(slot, |table, record| {
             if let Some(zone) = &change.zone {

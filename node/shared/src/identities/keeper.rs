@@ -70,6 +70,7 @@ pub fn enforce_revocations(context: &Context, tls: &Certificates) {
 
 /// Waits until the removed members in `slots` have lost their keys, unless this node is among them and would
 /// never hear of it.
+#[quorumfs_macros::compiled_once]
 pub async fn await_revocations(context: &Context, slots: &BTreeSet<u16>) {
     if let Some(tls) = context.transport.certificates()
         && !slots.contains(&context.consensus.id().slot)
@@ -112,6 +113,7 @@ pub fn is_unfit(tls: &Certificates) -> bool {
 }
 
 /// Renews this node's certificate, if the cluster holds the key of its CA.
+#[quorumfs_macros::compiled_once]
 pub async fn renew(context: &Context, tls: Arc<Certificates>) -> anyhow::Result<()> {
     let authority = context.view().identities().authority.clone();
     if let Some(ca) = authority.filter(|ca| tls.issuer() == Some(ca.fingerprint)) {

@@ -62,6 +62,7 @@ pub type Change<'a> = dyn Fn(&mut Identities, &mut Credentials) -> Result<(), Id
 
 /// Commits `change`, and returns the new identities. `change` must be idempotent, because it is repeated if a
 /// response is lost.
+#[quorumfs_macros::compiled_once]
 pub async fn update(context: &Context, change: &Change<'_>) -> Result<Identities, IdentityError> {
     let retry = Retry::every(RETRY_INTERVAL).within(TIMEOUT);
     loop {

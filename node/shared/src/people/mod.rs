@@ -23,6 +23,7 @@ pub type Change<'a> = dyn Fn(&mut People) -> Result<(), ApiError> + Sync + 'a;
 
 /// Commits `change`, which must be idempotent, because it is repeated if a response is lost. The caller has
 /// checked the feature level.
+#[quorumfs_macros::compiled_once]
 pub async fn update(context: &Context, change: &Change<'_>) -> Result<(), ApiError> {
     let retry = Retry::every(RETRY_INTERVAL).within(TIMEOUT);
     loop {

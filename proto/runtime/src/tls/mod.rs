@@ -409,6 +409,7 @@ fn now_unix_s() -> i64 {
 }
 
 /// Whether the server at `address` responds to a plaintext HTTP/2 preface with a TLS alert.
+#[quorumfs_macros::compiled_once]
 pub async fn demands_tls(address: &str) -> bool {
     /// The type of such a record (RFC 8446, section 5.1).
     const ALERT: u8 = 21;

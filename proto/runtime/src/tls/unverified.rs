@@ -18,6 +18,7 @@ use super::{Fingerprint, fingerprints_in};
 
 /// Does the client's side of a gRPC handshake with whoever responds. The caller must send no secret, and
 /// verify what it receives.
+#[quorumfs_macros::compiled_once]
 pub async fn connect(host: &str, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
     let provider = Arc::new(crypto_provider());
     let schemes = provider.signature_verification_algorithms.supported_schemes();

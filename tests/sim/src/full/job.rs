@@ -2,7 +2,7 @@
 //! deferred changes, because that makes a run cheap.
 
 use bytes::Bytes;
-use quorumfs_client::Cluster as _;
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::command::{IfExists, NewInode, NewKind, Target, XattrMode};
 use quorumfs_proto::limits::{NAME_BYTES_MAX, SYMLINK_BYTES_MAX, XATTR_VALUE_BYTES_MAX};
 use quorumfs_proto::{Command, InodeNumber, Name, Operation, SymlinkTarget, XattrName};

@@ -130,6 +130,7 @@ impl Repair {
 
     /// Retries the quarantined replica of `id` for a read that has not found the chunk, and returns whether
     /// to read again. Retries run one at a time, and at most once a second for each replica.
+    #[quorumfs_macros::compiled_once]
     pub async fn retry_quarantined(self: &Arc<Self>, id: ChunkId) -> bool {
         if self.context.content.quarantined_on(id).is_some()
             && let Ok(turn) = tokio::time::timeout(RETRY_WAIT, self.retrying.clone().lock_owned()).await

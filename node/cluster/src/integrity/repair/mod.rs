@@ -215,6 +215,7 @@ impl Repair {
 
     /// Reports that this node's replica of `id` is corrupt. The replica is checked again. If it is corrupt,
     /// it is no longer served when this returns, and a replacement has been requested.
+    #[quorumfs_macros::compiled_once]
     pub async fn report_corrupt(self: &Arc<Self>, id: ChunkId, reason: String) {
         let repair = Arc::clone(self);
         let handled = quorumfs_runtime::blocking(move || repair.quarantine(id, &reason)).await;

@@ -51,6 +51,7 @@ type Verdict = Result<ReplicaCheck, String>;
 impl Repair {
     /// Makes every member verify its replicas of the file at `path`, starting at offset `from`, and waits for
     /// any repairs. `shown` is the path to display in the result.
+    #[quorumfs_macros::compiled_once]
     pub async fn verify_file(
         self: &Arc<Self>,
         path: Vec<Name>,
@@ -87,6 +88,7 @@ impl Repair {
 
     /// Verifies this node's replicas, quarantines corrupt ones, and requests replacements for corrupt and
     /// missing ones. Blocking work runs on other threads.
+    #[quorumfs_macros::compiled_once]
     pub async fn verify_own(self: &Arc<Self>, ids: Vec<ChunkId>) -> Vec<ReplicaCheck> {
         let count = ids.len();
         let repair = Arc::clone(self);

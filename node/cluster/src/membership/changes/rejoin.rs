@@ -21,6 +21,7 @@ const REJOIN_SPACING: Duration = Duration::from_secs(20);
 impl MembershipChanges {
     /// Checks, on the leader, whether `node` may discard its state. `applied` is the entry that the node
     /// failed to apply, or 0.
+    #[quorumfs_macros::compiled_once]
     pub async fn permit_rejoin(&self, node: NodeId, applied: u64) -> Result<(), ChangeError> {
         self.must_lead()?;
         let mut let_go = self.rejoining.lock().await;

@@ -41,6 +41,7 @@ pub enum DataLoss {
 impl MembershipChanges {
     /// Removes the members in `slots`. If that takes long, it continues in the background, and the result is
     /// what it waits for.
+    #[quorumfs_macros::compiled_once]
     pub async fn remove(
         &self,
         slots: &BTreeSet<Slot>,
@@ -90,6 +91,7 @@ impl MembershipChanges {
     }
 
     /// Cancels any removal of the members in `slots`.
+    #[quorumfs_macros::compiled_once]
     pub async fn cancel_removal(&self, slots: &BTreeSet<Slot>) -> Result<(), ChangeError> {
         self.must_lead()?;
         let _turn = self.turn().await;

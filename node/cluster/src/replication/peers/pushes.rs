@@ -197,6 +197,7 @@ impl PeerChunks {
 
     /// Waits until the queue to `to` has space for `chunk`. Bulk chunks wait in FIFO order, so that none
     /// starves: the next one is not admitted until the returned guard is dropped.
+    #[quorumfs_macros::compiled_once]
     pub async fn wait_for_space(&self, to: &Member, chunk: &Chunk) -> Option<OwnedMutexGuard<()>> {
         let pushes = self.pushes(to).ok()?;
         let turn = if chunk.payload().len() >= BULK_BYTES_MIN {
@@ -218,6 +219,7 @@ impl PeerChunks {
     ///
     /// # Errors
     /// A [`PushError`] if `at` does not respond, or could not store the chunk.
+    #[quorumfs_macros::compiled_once]
     pub async fn ask_for_receipt(
         &self,
         at: &Member,

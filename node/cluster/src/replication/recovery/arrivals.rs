@@ -101,6 +101,7 @@ pub enum OfferError {
 
 impl Recovery {
     /// Stores a chunk that another node has pushed, and meanwhile pushes it on to the first node of `chain`.
+    #[quorumfs_macros::compiled_once]
     pub async fn receive_push(&self, chunk: Chunk, chain: &[NodeId]) -> PutChunkResponse {
         let id = chunk.id();
         let forward = chain.split_first().and_then(|(next, rest)| {
@@ -126,6 +127,7 @@ impl Recovery {
     }
 
     /// Reports whether chunk `id` is on this node's disk. With `wait`, waits briefly for it to arrive.
+    #[quorumfs_macros::compiled_once]
     pub async fn answer_await(&self, id: ChunkId, wait: bool) -> PutChunkResponse {
         // Register before checking the store, so that an arrival in between is not missed.
         let result = wait.then(|| self.arrivals.expect(id));
@@ -146,6 +148,7 @@ impl Recovery {
 
     /// Stores a replica of a chunk that files refer to, if it is missing here; it is on disk when this
     /// returns.
+    #[quorumfs_macros::compiled_once]
     pub async fn offer(
         &self,
         id: ChunkId,

@@ -45,6 +45,7 @@ impl Recovery {
     ///
     /// # Errors
     /// The reason why this node cannot tell.
+    #[quorumfs_macros::compiled_once]
     pub async fn lack(&self, epoch: u64, through_index: u64) -> Result<Lack, String> {
         let own = self.context.consensus.id();
         let placement = self.context.placement.snapshot();

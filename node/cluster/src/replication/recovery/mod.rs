@@ -227,6 +227,7 @@ impl Recovery {
     }
 
     /// Stores a replica of a new chunk from the head of its chain, which may be this node.
+    #[quorumfs_macros::compiled_once]
     pub async fn store_replica(&self, chunk: Chunk) -> Result<(), ContentError> {
         let id = chunk.id();
         if id.counter < quorumfs_content::COMPACTION_COUNTER_MIN {

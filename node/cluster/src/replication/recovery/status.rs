@@ -104,6 +104,7 @@ impl Recovery {
 
     /// Like [`Recovery::status`], but includes file names, and first waits up to a few seconds for recovery
     /// to process all entries applied before the call.
+    #[quorumfs_macros::compiled_once]
     pub async fn status_now(self: &Arc<Self>) -> RecoveryStatus {
         let sent = self.context.consensus.effects_sent_and_dropped().0;
         // After the timeout, the status is preliminary.

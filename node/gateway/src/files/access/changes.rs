@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
-use quorumfs_client::{Client, without_time_limit};
+use quorumfs_client::without_time_limit;
 use quorumfs_fs::interrupt::interruptible;
 use quorumfs_fs::{Destination, Detached, Handle, NewFile, Transfer, WritePosition};
 use quorumfs_proto::command::{Condition, IfExists, NewInode, NewKind, Privileges, Target, XattrMode};
@@ -135,7 +135,7 @@ impl Access {
     pub(crate) async fn apply_detached(
         &self,
         operations: Vec<Operation>,
-    ) -> Result<(Outcome, Vec<Detached<Client>>), CallError> {
+    ) -> Result<(Outcome, Vec<Detached>), CallError> {
         self.decided(&operations, |conditions| async {
             let count = conditions.len();
             let operations = after(conditions, &operations);

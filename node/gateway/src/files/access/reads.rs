@@ -373,7 +373,7 @@ impl Access {
     ) -> Result<Bytes, CallError> {
         let (handle, length) = (file.handle, (range.end - range.start) as u32);
         let progress = self.filesystem.cluster().read_progress();
-        let reading = self.call_while(progress, |filesystem| async move {
+        let reading = self.call_while(&progress, |filesystem| async move {
             filesystem
                 .read_version(handle, version..=u64::MAX, range.start, length, ahead)
                 .await

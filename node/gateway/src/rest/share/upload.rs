@@ -114,6 +114,7 @@ impl Gateway {
     ///
     /// # Errors
     /// 413 if the link has no room for it, and 403 for every cause that lies in the directory.
+    #[quorumfs_macros::compiled_once]
     pub async fn receive_shared(
         &self,
         inbox: Inbox,
@@ -183,6 +184,7 @@ impl Delivery {
     ///
     /// # Errors
     /// As for [`Gateway::receive_shared`].
+    #[quorumfs_macros::compiled_once]
     pub async fn store(mut self) -> Result<(), ApiError> {
         // The link has been charged by now.
         self.meter

@@ -24,6 +24,7 @@ pub struct AbandonedUploads {
 
 impl AbandonedUploads {
     /// Makes one pass over `buckets`. Errors are logged, and later passes try again.
+    #[quorumfs_macros::compiled_once]
     pub async fn pass(&mut self, gateway: &Gateway, buckets: Vec<InodeNumber>, now: Timestamp) {
         let before = std::mem::take(&mut self.overdue);
         for bucket in buckets {

@@ -18,7 +18,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorumfs_client::Client;
 use quorumfs_fs::Detached;
 use quorumfs_proto::command::{AttributeChanges, Condition, IfExists, NewInode, NewKind, SetTime, Target};
 use quorumfs_proto::object::ObjectChange;
@@ -67,7 +66,7 @@ struct Entry {
 struct Batch {
     entries: Vec<Entry>,
     /// The inodes that were built for the entries. They are discarded if the restore fails.
-    detached: Vec<Detached<Client>>,
+    detached: Vec<Detached>,
     bytes: u64,
     below: Vec<Directory>,
 }
@@ -286,7 +285,7 @@ impl Rebuild {
         parent: InodeNumber,
         wanted: &Attributes,
         guards: &Guards,
-    ) -> Result<Detached<Client>, CallError> {
+    ) -> Result<Detached, CallError> {
         let create = Operation::CreateDetached {
             parent: Target::Inode(parent),
             inode: self.new_inode(NewKind::Directory, wanted),
@@ -555,7 +554,7 @@ impl RestoreCommands {
     async fn apply_detached(
         &self,
         operations: Vec<Operation>,
-    ) -> Result<(Outcome, Vec<Detached<Client>>), CallError> {
+    ) -> Result<(Outcome, Vec<Detached>), CallError> {
         self.send(operations, |operations| self.access.apply_detached(operations))
             .await
     }
