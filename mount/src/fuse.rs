@@ -113,10 +113,7 @@ impl fuser::Filesystem for AdapterSlot {
 
     fn interrupt(&self, _request: &Request, target: RequestId) -> Result<(), Errno> {
         // After EAGAIN, fuser retries until the request is either registered as waiting or finished.
-        self.callers
-            .interrupt(target.0)
-            .then_some(())
-            .ok_or(Errno::EAGAIN)
+        self.callers.interrupt(target.0).ok_or(Errno::EAGAIN)
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -1219,5 +1216,5 @@ fn privileges_of(caller: Credentials) -> Privileges {
 
 /// Only root may change quotas.
 fn require_root(caller: Credentials) -> Result<(), FsError> {
-    caller.is_root().then_some(()).ok_or(FsError::NotPermitted)
+    caller.is_root().ok_or(FsError::NotPermitted)
 }

@@ -387,6 +387,8 @@ pub(crate) fn shown_flags(mount: &Mount) -> MsFlags {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -395,15 +397,12 @@ mod tests {
         let file = directory.path().join("file");
         std::fs::write(&file, b"").unwrap();
         let find = |path: &Path| MountPoint::find(path, Stacking::Refuse);
-        assert!(matches!(
+        assert_matches!(
             find(&directory.path().join("none")),
             Err(MountPointError::Missing(_))
-        ));
-        assert!(matches!(find(&file), Err(MountPointError::NotDirectory(_))));
-        assert!(matches!(
-            find(&file.join("below")),
-            Err(MountPointError::NotDirectory(_))
-        ));
+        );
+        assert_matches!(find(&file), Err(MountPointError::NotDirectory(_)));
+        assert_matches!(find(&file.join("below")), Err(MountPointError::NotDirectory(_)));
         let found = find(directory.path()).unwrap();
         assert_eq!(found.path(), directory.path().canonicalize().unwrap());
     }
@@ -437,10 +436,7 @@ mod tests {
         assert!(mounted.raise_read_ahead().is_ok());
 
         let (above, other) = free.mount("h:2", MsFlags::empty(), Access::Everyone).unwrap();
-        assert!(matches!(
-            mounted.unmount(Urgency::Polite),
-            Err(MountPointError::Covered(_))
-        ));
+        assert_matches!(mounted.unmount(Urgency::Polite), Err(MountPointError::Covered(_)));
         assert_eq!(above.unmount(Urgency::Polite).unwrap(), Unmounting::Done);
         assert_eq!(
             above.unmount(Urgency::Polite).unwrap(),

@@ -343,6 +343,8 @@ impl From<clap::Error> for Usage {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn parse(line: &str) -> Result<MountRequest, Usage> {
@@ -445,13 +447,7 @@ mod tests {
             let text = mistake(line);
             assert!(text.contains(told), "{line}: {text}");
         }
-        assert!(matches!(
-            parse("quorumfs-mount --help"),
-            Err(Usage::Information(_))
-        ));
-        assert!(matches!(
-            parse("quorumfs-mount --version"),
-            Err(Usage::Information(_))
-        ));
+        assert_matches!(parse("quorumfs-mount --help"), Err(Usage::Information(_)));
+        assert_matches!(parse("quorumfs-mount --version"), Err(Usage::Information(_)));
     }
 }

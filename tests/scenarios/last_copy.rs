@@ -107,7 +107,7 @@ fn run_command<T: Send + 'static>(cluster: &Cluster, slot: usize, command: fn(&C
 }
 
 fn require(holds: bool, otherwise: impl ToString) -> Result<(), String> {
-    holds.then_some(()).ok_or_else(|| otherwise.to_string())
+    holds.ok_or_else(|| otherwise.to_string())
 }
 
 /// Polls `look` until it succeeds, and panics with its last error after [`LIMIT`].

@@ -1,5 +1,6 @@
 //! Sessions: which ones the cluster waits for before it frees unlinked files, and how they are authenticated.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
@@ -123,11 +124,8 @@ fn a_session_is_spoken_for_by_its_own_client_only() {
         );
     }
     // The session's real client can do all of this, on a new stream each time and after a leader change.
-    assert!(matches!(client.mutate(&make(1)), ClientResponse::Outcome(Ok(_))));
-    assert!(matches!(
-        client.call(&client.opening()),
-        ClientResponse::Session(_)
-    ));
+    assert_matches!(client.mutate(&make(1)), ClientResponse::Outcome(Ok(_)));
+    assert_matches!(client.call(&client.opening()), ClientResponse::Session(_));
     cluster.kill(cluster.leader());
     cluster.leader();
     let reply = impostor.call(&ClientRequest::CloseSession { session });
@@ -135,6 +133,6 @@ fn a_session_is_spoken_for_by_its_own_client_only() {
         matches!(reply, ClientResponse::Refused(Refusal::Invalid { .. })),
         "{reply:?}"
     );
-    assert!(matches!(client.mutate(&make(2)), ClientResponse::Outcome(Ok(_))));
+    assert_matches!(client.mutate(&make(2)), ClientResponse::Outcome(Ok(_)));
     client.close();
 }

@@ -293,6 +293,8 @@ impl Run {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     impl Readahead {
@@ -424,9 +426,7 @@ mod tests {
         }
         for pages in 2..SEQUENTIAL_BYTES_MIN / 4096 {
             let seen = read(900 * CHUNK + (pages - 1) * 4096);
-            assert!(
-                matches!(seen.pattern, Pattern::Random(bytes) if (16_384..=8192 * pages).contains(&bytes.into()))
-            );
+            assert_matches!(seen.pattern, Pattern::Random(bytes) if (16_384..=8192 * pages).contains(&bytes.into()));
             assert!(seen.ahead.is_empty());
         }
         let end = 900 * CHUNK + SEQUENTIAL_BYTES_MIN;

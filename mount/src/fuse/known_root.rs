@@ -61,9 +61,7 @@ impl Permissions {
     pub(super) async fn confirm(self, fs: Arc<Filesystem>) -> Result<(), FsError> {
         let attributes = fs.attributes(fs.root(), None).await?;
         let acl = xattr_of_root(&fs, &AclKind::Access.name()).await?;
-        (Permissions::new(&attributes, acl) == self)
-            .then_some(())
-            .ok_or(FsError::Stale)
+        (Permissions::new(&attributes, acl) == self).ok_or(FsError::Stale)
     }
 }
 

@@ -57,5 +57,5 @@ fn is_privileged(visitor: Credentials) -> bool {
 
 fn require_person(fs: &Filesystem, visitor: Credentials) -> Result<(), FsError> {
     let is_admitted = visitor.local_uid().is_none_or(|uid| fs.snapshots().admits(uid));
-    is_admitted.then_some(()).ok_or(FsError::AccessDenied)
+    is_admitted.ok_or(FsError::AccessDenied)
 }

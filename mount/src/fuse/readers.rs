@@ -53,6 +53,8 @@ fn seen(Reader(thread): Reader) -> Seen {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -70,7 +72,7 @@ mod tests {
         }
         // SAFETY: as above.
         let own = Reader(unsafe { libc::gettid() } as u32);
-        assert!(matches!(seen(own), Seen::Runnable { ran_ns: Some(_) }));
+        assert_matches!(seen(own), Seen::Runnable { ran_ns: Some(_) });
         let begin = std::time::Instant::now();
         wait_for_readers(&[own, asleep, Reader(u32::MAX)]);
         assert!(

@@ -148,6 +148,8 @@ impl Heartbeats {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::types::VoterId;
 
@@ -174,7 +176,7 @@ mod tests {
         assert!(beat(&heartbeats, 1).await.0);
         assert!(!beat(&heartbeats, NEVER).await.0);
 
-        assert!(matches!(beat(&heartbeats, 300).await, (true, 300..)));
+        assert_matches!(beat(&heartbeats, 300).await, (true, 300..));
         let mut stand_ins = 0;
         while beat(&heartbeats, NEVER).await.0 {
             stand_ins += 1;

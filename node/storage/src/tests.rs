@@ -1,6 +1,7 @@
 //! Tests of several chunk stores as one. The stores share a filesystem here; the cluster tests use real
 //! disks.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -201,7 +202,7 @@ async fn recovery_spares_the_home_disk() {
     disks.put_recovered(chunk(1, 100)).await.unwrap();
     stores[2].take_out("it was unmounted");
     let refused = disks.put_recovered(chunk(2, 100)).await;
-    assert!(matches!(refused, Err(ContentError::NoSpace)));
+    assert_matches!(refused, Err(ContentError::NoSpace));
 }
 
 #[tokio::test]
@@ -248,7 +249,7 @@ async fn hanging_reads_delay_only_their_disk() {
         watchdog.tick();
     }
     assert!(!disks.holds(id(1)) && generation.has_changed().unwrap());
-    assert!(matches!(waiting.await, Err(ContentError::NotFound { .. })));
+    assert_matches!(waiting.await, Err(ContentError::NotFound { .. }));
     assert!(futures::future::join_all(reads).await.iter().all(Result::is_err));
     drop(releases);
 }
@@ -289,20 +290,20 @@ async fn chunks_are_unknown_until_the_last_disk_is_open() {
     for counter in [0, 1] {
         disks.read_async(id(counter), 0, 100).await.unwrap();
     }
-    assert!(matches!(
+    assert_matches!(
         disks.read_async(id(2), 0, 100).await,
         Err(ContentError::Opening { .. })
-    ));
-    assert!(matches!(disks.verify(id(2)), Err(ContentError::Opening { .. })));
+    );
+    assert_matches!(disks.verify(id(2)), Err(ContentError::Opening { .. }));
 
     let (content, _) = ContentStore::open(&paths[0].join("content"), ContentOptions::default()).unwrap();
     content.put(chunk(2, 100)).await.unwrap();
     disks.attach(disks.new_store(&paths[0], content));
     disks.read_async(id(2), 0, 100).await.unwrap();
-    assert!(matches!(
+    assert_matches!(
         disks.read_async(id(3), 0, 100).await,
         Err(ContentError::Opening { .. })
-    ));
+    );
     let states = Vec::from_iter(disks.list().iter().map(|disk| disk.state));
     assert_eq!(states[3..], [DiskState::Active, DiskState::Opening]);
 
@@ -312,10 +313,10 @@ async fn chunks_are_unknown_until_the_last_disk_is_open() {
         generation.has_changed().unwrap(),
         "recovery must learn of a failed opening too"
     );
-    assert!(matches!(
+    assert_matches!(
         disks.read_async(id(3), 0, 100).await,
         Err(ContentError::NotFound { .. })
-    ));
+    );
 }
 
 #[tokio::test]
@@ -413,7 +414,7 @@ fn a_disk_is_accepted_only_by_its_node() {
     let path = root.path();
     let none = BTreeSet::new();
     let unmarked = owner(1, 1, 0).examine(path, Initialize::Never, &none);
-    assert!(matches!(unmarked, Err(DiskError::Missing(_))));
+    assert_matches!(unmarked, Err(DiskError::Missing(_)));
     let accepts =
         |owner: Owner, ids: &BTreeSet<String>| owner.examine(path, Initialize::Anywhere, ids).is_ok();
     assert!(accepts(owner(1, 1, 0), &none));

@@ -1,5 +1,7 @@
 //! Checks the rules that let releases understand each other.
 
+use std::assert_matches;
+
 use quorumfs_proto::token_role::{TokenRole, VolumePurpose};
 use serde_json::{from_value, json};
 
@@ -19,7 +21,7 @@ fn unknown_values_are_read() {
         from_value::<AuditOutcome>(json!("new")).unwrap(),
         AuditOutcome::Undecided
     );
-    assert!(matches!(from_value(json!("new")), Ok(RestoreAction::Unknown)));
+    assert_matches!(from_value(json!("new")), Ok(RestoreAction::Unknown));
 }
 
 #[test]

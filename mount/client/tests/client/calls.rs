@@ -1,5 +1,6 @@
 //! Mutations and queries with a cluster that loses, delays and forgets calls (P4, P6).
 
+use std::assert_matches;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
@@ -136,10 +137,10 @@ async fn a_cluster_that_is_not_there_is_reported_with_the_reason() {
         addresses: vec![String::from("not an address")],
         ..ClientOptions::default()
     };
-    assert!(matches!(
+    assert_matches!(
         Client::connect(options).await,
         Err(ConnectError::BadAddress { .. })
-    ));
+    );
 
     let fake = Fake::start(1).await;
     fake.cut(0);

@@ -230,6 +230,8 @@ fn damage_in(pack: &Pack, block: Range<usize>) -> impl Iterator<Item = Damage> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::state::buffer::{packs_of, packs_of_all};
     use crate::tests::support::pattern;
@@ -326,7 +328,7 @@ mod tests {
         headless[..data].fill(0);
         assert_eq!(lost_bytes(&whole, &headless), 0);
         for length in 0..20 {
-            assert!(matches!(read(&file[..length]), Reading::Destroyed));
+            assert_matches!(read(&file[..length]), Reading::Destroyed);
         }
     }
 

@@ -1,6 +1,7 @@
 //! A call by name never fails because another mount gave the name to another inode meanwhile, and a directory
 //! that another mount has moved stays usable.
 
+use std::assert_matches;
 use std::os::unix::fs::OpenOptionsExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -131,10 +132,7 @@ fn create_vanishing_name(rounds: usize) {
         |fs, _| async move {
             put(&fs, b"file", b"").await;
             let unlinked = fs.unlink(ROOT, b"file").await;
-            assert!(matches!(
-                unlinked,
-                Ok(()) | Err(quorumfs_proto::FsError::NotFound)
-            ));
+            assert_matches!(unlinked, Ok(()) | Err(quorumfs_proto::FsError::NotFound));
         },
         || {
             for round in 0..rounds {

@@ -188,6 +188,8 @@ impl ResponseTimes {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -278,10 +280,10 @@ mod tests {
         fails(&mut peer, start, "refused");
         fails(&mut peer, start, "refused");
         assert_eq!(peer.state, HealthState::Unknown);
-        assert!(matches!(
+        assert_matches!(
             fails(&mut peer, start, "refused"),
             Some(Change::BecameUnhealthy(_))
-        ));
+        );
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! The log's files under faults: torn, corrupt, missing, full.
 
+use std::assert_matches;
 use std::path::{Path, PathBuf};
 
 use openraft::raft::AppendEntriesRequest;
@@ -278,26 +279,20 @@ async fn missing_or_short_file_is_reported() {
 
     let without = copy(folder.path());
     std::fs::remove_file(without.path().join(names[1].file_name().unwrap())).unwrap();
-    assert!(matches!(
-        open(without.path(), &small()),
-        Err(WalError::Missing { .. })
-    ));
+    assert_matches!(open(without.path(), &small()), Err(WalError::Missing { .. }));
 
     let without = copy(folder.path());
     std::fs::remove_file(without.path().join(names[0].file_name().unwrap())).unwrap();
-    assert!(matches!(
-        open(without.path(), &small()),
-        Err(WalError::Inconsistent { .. })
-    ));
+    assert_matches!(open(without.path(), &small()), Err(WalError::Inconsistent { .. }));
 
     let short = copy(folder.path());
     let path = short.path().join(names[1].file_name().unwrap());
     let bytes = std::fs::read(&path).unwrap();
     std::fs::write(&path, &bytes[..bytes.len() - 1]).unwrap();
-    assert!(matches!(
+    assert_matches!(
         open(short.path(), &small()),
         Err(WalError::CorruptBelowWatermark { .. })
-    ));
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,5 +1,6 @@
 //! Torn tails and corrupt bytes: corruption is detected, the rest is served.
 
+use std::assert_matches;
 use std::os::unix::fs::FileExt;
 
 use super::super::record::{Layout, SEGMENT_HEADER_BYTES};
@@ -171,7 +172,7 @@ fn sealed_store_has_no_torn_records() {
     let _undo = corrupt_only_record(folder.path(), &chunk, &chunk.payload()[..64], ContentStore::seal);
     let (store, report) = open(folder.path());
     assert_eq!((report.scanned_segments, report.torn_records), (0, 0));
-    assert!(matches!(store.verify(id(1)), Err(ContentError::Corrupt { .. })));
+    assert_matches!(store.verify(id(1)), Err(ContentError::Corrupt { .. }));
 }
 
 #[tokio::test]
@@ -191,10 +192,7 @@ async fn below_the_watermark_payloads_are_not_read_at_opening() {
     // Only the last put is above the watermark that a record carries.
     assert_eq!((report.chunks, report.rewritten_records), (4, 1));
     // A record that was flushed and corrupted later is not torn. A reader detects the corruption.
-    assert!(matches!(
-        store.read(id(0), 0, 1),
-        Err(ContentError::Corrupt { .. })
-    ));
+    assert_matches!(store.read(id(0), 0, 1), Err(ContentError::Corrupt { .. }));
 }
 
 #[tokio::test]
@@ -222,11 +220,8 @@ async fn a_damaged_block_is_never_served_and_the_others_are() {
             ),
         }
     }
-    assert!(matches!(
-        store.read_whole(id(1)),
-        Err(ContentError::Corrupt { .. })
-    ));
-    assert!(matches!(store.verify(id(1)), Err(ContentError::Corrupt { .. })));
+    assert_matches!(store.read_whole(id(1)), Err(ContentError::Corrupt { .. }));
+    assert_matches!(store.verify(id(1)), Err(ContentError::Corrupt { .. }));
     assert_served(&store, &chunks[0]);
     assert_served(&store, &chunks[2]);
 
@@ -234,10 +229,7 @@ async fn a_damaged_block_is_never_served_and_the_others_are() {
     assert_eq!(store.quarantine(id(1), None).unwrap(), Quarantined::Quarantine);
     assert_eq!(store.quarantine(id(1), None).unwrap(), Quarantined::NotHeld);
     assert!(!store.holds(id(1)));
-    assert!(matches!(
-        store.read(id(1), 0, 1),
-        Err(ContentError::NotFound { .. })
-    ));
+    assert_matches!(store.read(id(1), 0, 1), Err(ContentError::NotFound { .. }));
     store.put(chunks[1].clone()).await.unwrap();
     assert_served(&store, &chunks[1]);
     drop(store);
@@ -321,13 +313,13 @@ fn wrong_bytes_with_right_crcs_are_found_by_their_digest() {
     let chunk = Chunk::with_sha256(right.id(), sha256, right.payload().clone()).unwrap();
     store.append(&chunk).unwrap();
     assert_served(&store, &chunk);
-    assert!(matches!(
+    assert_matches!(
         store.verify(chunk.id()),
         Err(ContentError::Corrupt {
             what: "it does not match its SHA-256",
             ..
         })
-    ));
+    );
 }
 
 #[test]
@@ -454,7 +446,7 @@ fn unflushed_segment_is_not_sealed() {
         for chunk in &chunks {
             let _ = store.append(chunk);
         }
-        assert!(matches!(store.sync(), Err(ContentError::Fatal { .. })));
+        assert_matches!(store.sync(), Err(ContentError::Fatal { .. }));
     }
     let (store, report) = open(folder.path());
     assert_eq!(report.scanned_segments, report.segments);

@@ -1,5 +1,6 @@
 //! A full disk: the writer gets an error, and nothing else happens.
 
+use std::assert_matches;
 use std::io::Write;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -56,7 +57,7 @@ async fn put_until_full(store: &ContentStore, first: u64, length: usize) -> Vec<
             Ok(()) => stored.push(chunk),
             Err(ContentError::NoSpace) => {
                 assert!(!store.holds(chunk.id()));
-                assert!(matches!(store.append(&chunk), Err(ContentError::NoSpace)));
+                assert_matches!(store.append(&chunk), Err(ContentError::NoSpace));
                 return stored;
             }
             Err(error) => panic!("{error}"),
@@ -109,10 +110,7 @@ async fn full_disk_allows_reads_and_deletes() {
     // Opening sealed a segment and so freed space.
     std::fs::remove_file(filler).unwrap();
     let filler = disk.fill();
-    assert!(matches!(
-        store.put(chunk(100, 1 << 20)).await,
-        Err(ContentError::NoSpace)
-    ));
+    assert_matches!(store.put(chunk(100, 1 << 20)).await, Err(ContentError::NoSpace));
     let freed = store.discard(&permit(&[id(0), id(5)])).unwrap();
     assert!(freed >= 2 << 20, "{freed}");
     for at in [1, 11] {

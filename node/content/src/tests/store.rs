@@ -1,5 +1,6 @@
 //! Putting, reading, reopening, discarding.
 
+use std::assert_matches;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -93,15 +94,12 @@ fn ranges_are_widened_to_blocks_and_end_with_the_chunk() {
                 chunk.payload().slice(from..from + available as usize)
             );
         }
-        assert!(matches!(
+        assert_matches!(
             store.read(chunk.id(), length as u32, 1),
             Err(ContentError::OutOfRange { .. })
-        ));
+        );
     }
-    assert!(matches!(
-        store.read(id(9), 0, 1),
-        Err(ContentError::NotFound { .. })
-    ));
+    assert_matches!(store.read(id(9), 0, 1), Err(ContentError::NotFound { .. }));
 }
 
 #[test]
@@ -154,10 +152,7 @@ async fn put_fails_after_files_are_removed() {
     store.put(chunk(1, 1000)).await.unwrap();
     store.check_files().unwrap();
     std::fs::remove_dir_all(folder.path()).unwrap();
-    assert!(matches!(
-        store.put(chunk(2, 1000)).await,
-        Err(ContentError::Fatal { .. })
-    ));
+    assert_matches!(store.put(chunk(2, 1000)).await, Err(ContentError::Fatal { .. }));
     assert!(store.fatal().await.files_gone);
     assert!(!store.holds(id(2)));
     drop(store);
@@ -166,7 +161,7 @@ async fn put_fails_after_files_are_removed() {
     assert_eq!(report.chunks, 0);
     store.put(chunk(1, 1000)).await.unwrap();
     std::fs::remove_dir_all(folder.path()).unwrap();
-    assert!(matches!(store.check_files(), Err(ContentError::Fatal { .. })));
+    assert_matches!(store.check_files(), Err(ContentError::Fatal { .. }));
     assert!(store.fatal().await.files_gone);
 }
 
@@ -206,30 +201,15 @@ async fn after_a_failed_flush_nothing_is_acknowledged_any_more() {
     );
 
     store.writer.fault.fail_flushes.store(true, Ordering::Relaxed);
-    assert!(matches!(
-        store.put(chunk(2, 1000)).await,
-        Err(ContentError::Fatal { .. })
-    ));
+    assert_matches!(store.put(chunk(2, 1000)).await, Err(ContentError::Fatal { .. }));
     // The disk works again, but the store has already failed permanently.
     store.writer.fault.fail_flushes.store(false, Ordering::Relaxed);
-    assert!(matches!(
-        store.put(chunk(2, 1000)).await,
-        Err(ContentError::Fatal { .. })
-    ));
-    assert!(matches!(
-        store.put(chunk(3, 1000)).await,
-        Err(ContentError::Fatal { .. })
-    ));
-    assert!(matches!(
-        store.append(&chunk(3, 1000)),
-        Err(ContentError::Fatal { .. })
-    ));
-    assert!(matches!(store.sync(), Err(ContentError::Fatal { .. })));
-    assert!(matches!(
-        store.discard(&permit(&[id(1)])),
-        Err(ContentError::Fatal { .. })
-    ));
-    assert!(matches!(store.read_whole(id(1)), Err(ContentError::Fatal { .. })));
+    assert_matches!(store.put(chunk(2, 1000)).await, Err(ContentError::Fatal { .. }));
+    assert_matches!(store.put(chunk(3, 1000)).await, Err(ContentError::Fatal { .. }));
+    assert_matches!(store.append(&chunk(3, 1000)), Err(ContentError::Fatal { .. }));
+    assert_matches!(store.sync(), Err(ContentError::Fatal { .. }));
+    assert_matches!(store.discard(&permit(&[id(1)])), Err(ContentError::Fatal { .. }));
+    assert_matches!(store.read_whole(id(1)), Err(ContentError::Fatal { .. }));
     assert!(!store.holds(id(2)) && !store.holds(id(3)));
     let reason = told.await.unwrap();
     assert!(reason.reason.contains("cannot flush"), "{reason}");
@@ -244,10 +224,10 @@ async fn after_a_failed_flush_nothing_is_acknowledged_any_more() {
 fn a_folder_is_opened_by_one_store_at_a_time() {
     let folder = tempfile::tempdir().unwrap();
     let first = open(folder.path());
-    assert!(matches!(
+    assert_matches!(
         ContentStore::open(folder.path(), options()),
         Err(ContentError::InUse { .. })
-    ));
+    );
     drop(first);
     open(folder.path());
 }
@@ -273,10 +253,7 @@ async fn discarded_chunks_are_gone_for_good_and_their_room_is_back() {
         assert_eq!(store.discard(&permit(&ids)).unwrap(), 0);
         for chunk in &dead {
             assert!(!store.holds(chunk.id()));
-            assert!(matches!(
-                store.read(chunk.id(), 0, 1),
-                Err(ContentError::NotFound { .. })
-            ));
+            assert_matches!(store.read(chunk.id(), 0, 1), Err(ContentError::NotFound { .. }));
         }
     }
     for _ in 0..2 {
@@ -321,10 +298,7 @@ async fn small_chunks_keep_their_room_until_their_segment_is_sealed() {
     store.sync().unwrap();
     let before = disk_bytes(folder.path());
     assert_eq!(store.discard(&permit(&dead)).unwrap(), 0);
-    assert!(matches!(
-        store.read(id(0), 0, 1),
-        Err(ContentError::NotFound { .. })
-    ));
+    assert_matches!(store.read(id(0), 0, 1), Err(ContentError::NotFound { .. }));
     store.rewrite_sparse(0, Activity::Busy).unwrap();
     assert_eq!(disk_bytes(folder.path()), before, "the segment takes records");
     while segment_files(folder.path()).len() == 1 {
@@ -357,10 +331,7 @@ async fn a_place_leads_to_the_payload() {
         assert_eq!(payload, *chunk.payload());
         assert_eq!(place.block_crcs, chunk.block_crcs());
     }
-    assert!(matches!(
-        store.place(id(9), 0, 0),
-        Err(ContentError::NotFound { .. })
-    ));
+    assert_matches!(store.place(id(9), 0, 0), Err(ContentError::NotFound { .. }));
 }
 
 #[tokio::test]

@@ -414,6 +414,7 @@ impl Descendants {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::collections::{BTreeMap, BTreeSet};
     use std::time::Duration;
 
@@ -739,8 +740,8 @@ mod tests {
         let wanted = |path: &[u8], _| path == last;
         let root = Start::whole(attributes(InodeNumber::ROOT, FileKind::Directory), Vec::new());
         let mut walk = Walk::new(&tree, &wanted, root, Depth::Tree, soon());
-        assert!(matches!(run(walk.next()), Ok(Step::Entry(entry)) if entry.path == last));
-        assert!(matches!(run(walk.next()), Ok(Step::End)));
+        assert_matches!(run(walk.next()), Ok(Step::Entry(entry)) if entry.path == last);
+        assert_matches!(run(walk.next()), Ok(Step::End));
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Tests when a silent session is ended, and when its silence is only recorded.
 
+use std::assert_matches;
+
 use super::*;
 
 fn ms(ms: u64) -> Duration {
@@ -95,10 +97,7 @@ fn no_session_is_ended_right_after_a_change_of_leader() {
         usual_action(None, noted(0), ms(59_000)),
         SilenceAction::Record(59_000)
     );
-    assert!(matches!(
-        usual_action(None, noted(0), ms(61_000)),
-        SilenceAction::End(_)
-    ));
+    assert_matches!(usual_action(None, noted(0), ms(61_000)), SilenceAction::End(_));
 }
 
 #[test]
@@ -135,10 +134,10 @@ fn a_session_of_an_ended_process_is_ended_early() {
         "it may come back"
     );
     session.ended_at = Some(Instant::now() - ms(RECONNECT_MS_MAX + 1_000));
-    assert!(matches!(
+    assert_matches!(
         usual_action(Some(&mut session), noted(0), leading),
         SilenceAction::End(_)
-    ));
+    );
     // Behind a proxy it is unknown which side closed the connection.
     session.is_direct = false;
     assert_eq!(

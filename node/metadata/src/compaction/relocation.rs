@@ -123,14 +123,14 @@ impl Relocation {
             && self
                 .places
                 .is_sorted_by(|one, next| (one.inode, one.to) <= (next.inode, next.from));
-        is_valid.then_some(()).ok_or(FsError::InvalidArgument)
+        is_valid.ok_or(FsError::InvalidArgument)
     }
 }
 
 impl Redirection<'_> {
     fn spend(&mut self, work: usize) -> Result<(), FsError> {
         self.work += work;
-        (self.work <= WORK_MAX).then_some(()).ok_or(FsError::TooBig)
+        (self.work <= WORK_MAX).ok_or(FsError::TooBig)
     }
 
     fn file(&mut self, inode: InodeNumber) -> Result<File, Failure> {

@@ -1,6 +1,8 @@
 //! Tests that the work of one command is bounded for any file. In unit tests, a command frees at most three
 //! extents.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use quorumfs_proto::command::*;
 use quorumfs_proto::*;
@@ -81,7 +83,7 @@ fn fragmented_write_can_be_retried() {
             check_invariants(&node.view());
         }
     }
-    assert!(matches!(node.result_of(write()), ApplyResult::Outcome(Ok(_))));
+    assert_matches!(node.result_of(write()), ApplyResult::Outcome(Ok(_)));
     check_invariants(&node.view());
     let extents = node.view().extents(file, 0, 40, 100).unwrap().extents;
     assert!(
@@ -100,7 +102,7 @@ fn own_extents_never_exhaust_the_budget() {
     // Each extent overlaps the two before it.
     let offsets: Vec<u64> = (0..20).chain(0..10).collect();
     let command = write_chunks(Target::Inode(file), 1, 1, &offsets, 3);
-    assert!(matches!(node.result_of(command), ApplyResult::Outcome(Ok(_))));
+    assert_matches!(node.result_of(command), ApplyResult::Outcome(Ok(_)));
     check_invariants(&node.view());
 }
 
@@ -109,7 +111,7 @@ fn overwrites_are_unbounded_below_the_level() {
     let mut node = Node::with_sessions(1);
     let file = fragmented(&mut node, 40);
     let write = write_chunks(Target::Inode(file), 1, 1000, &[5], 30);
-    assert!(matches!(node.result_of(write), ApplyResult::Outcome(Ok(_))));
+    assert_matches!(node.result_of(write), ApplyResult::Outcome(Ok(_)));
     assert_eq!(extents(&node, file), 11);
 }
 
@@ -132,7 +134,7 @@ fn repeated_truncation_waits_for_freeing() {
                 too_fragmented = Some(place);
                 break;
             }
-            other => assert!(matches!(other, ApplyResult::Outcome(Ok(_)))),
+            other => assert_matches!(other, ApplyResult::Outcome(Ok(_))),
         }
     }
     let place = too_fragmented.expect("cuts without bound");
@@ -159,7 +161,7 @@ fn freeing_resumes_at_its_cursor() {
     let steps = reclaim_steps(&mut node, file);
     assert!((13..=18).contains(&steps), "{steps} steps");
     let gone = node.view().attributes(file);
-    assert!(matches!(gone, Err(Failure::Rejected(FsError::Stale))));
+    assert_matches!(gone, Err(Failure::Rejected(FsError::Stale)));
     assert_eq!(node.view().chunks_after(None, 10).unwrap(), []);
 }
 

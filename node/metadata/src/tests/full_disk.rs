@@ -1,5 +1,6 @@
 //! Flushes, copies and snapshots for which the disk has little or no space.
 
+use std::assert_matches;
 use std::io::Write as _;
 
 use bytes::Bytes;
@@ -163,7 +164,7 @@ fn rows_that_do_not_fit_are_flushed_together_with_their_deletion() {
     for (text, count, left_bytes) in [("first", 16, 4 << 20), ("second", 128, 6 << 20)] {
         create_large(&mut node, text, count);
         disk.leave(left_bytes);
-        assert!(matches!(flush(&node), Err(StorageFault::NoSpace { .. })));
+        assert_matches!(flush(&node), Err(StorageFault::NoSpace { .. }));
         assert_eq!(node.store.durable_position(), flushed);
     }
     disk.leave(1 << 20);
@@ -261,10 +262,7 @@ fn a_copy_that_has_failed_is_not_repeated_with_the_same_space() {
     assert!(node.store.has_space_to_shrink().unwrap());
 
     disk.leave(64 << 10);
-    assert!(matches!(
-        node.store.shrink(2 << 20),
-        Err(StorageFault::NoSpace { .. })
-    ));
+    assert_matches!(node.store.shrink(2 << 20), Err(StorageFault::NoSpace { .. }));
     disk.leave(4 << 20);
     assert!(!node.store.has_space_to_shrink().unwrap());
     disk.leave(6 << 20);

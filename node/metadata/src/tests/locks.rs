@@ -1,5 +1,6 @@
 //! Locks on files, with several sessions.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use quorumfs_proto::command::{Command, NewKind, Operation};
@@ -116,10 +117,10 @@ fn sole_session_manages_locks_until_contended() {
     );
     files.release(inode, own);
     files.release(inode, free);
-    assert!(matches!(
+    assert_matches!(
         files.take(inode, taken, false),
         Ok(LockResult::Taken { delegated: Some(_) })
-    ));
+    );
 }
 
 #[test]
@@ -273,7 +274,7 @@ fn ended_dormant_locks_stay_ended() {
             Some(end) => drop(files.node.apply(end)),
             None => {
                 let taken = files.take(files.other, lock(3, 1, 0), false);
-                assert!(matches!(taken, Ok(LockResult::Taken { .. })));
+                assert_matches!(taken, Ok(LockResult::Taken { .. }));
             }
         }
         assert_eq!(files.reclaim(1), Err(FsError::Stale));

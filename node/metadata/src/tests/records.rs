@@ -1,6 +1,7 @@
 //! Record layouts: released bytes stay as they are, the feature level selects the layout, and the digest
 //! ignores it.
 
+use std::assert_matches;
 use std::fmt::Debug;
 use std::sync::Arc;
 
@@ -67,7 +68,7 @@ fn assert_layout<R: Record + Debug + PartialEq>(record: &R, level: u32, parts: &
     assert_eq!(record.encode(level), row);
     assert_eq!(&decode::<R>(&row).unwrap(), record);
     row[1] ^= 1;
-    assert!(matches!(decode::<R>(&row), Err(DecodeError::Checksum { .. })));
+    assert_matches!(decode::<R>(&row), Err(DecodeError::Checksum { .. }));
     let future = codec::encode_checked_as(5, &());
     assert_eq!(
         decode::<R>(&future),

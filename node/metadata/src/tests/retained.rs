@@ -1,5 +1,6 @@
 //! Tests the space figures of snapshots against really deleting them.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -253,7 +254,7 @@ fn directories_have_the_paths_of_their_snapshot() {
     assert_eq!(directories(&node, first, 9), ["/outer/inner 100 300", "/ 0 100"]);
     assert_eq!(directories(&node, second, 1), ["/moved 0 300", "rest 0 100"]);
     let unknown = node.view().retaining_directories(SnapshotId(9), 1);
-    assert!(matches!(unknown, Err(Failure::Rejected(FsError::NotFound))));
+    assert_matches!(unknown, Err(Failure::Rejected(FsError::NotFound)));
 }
 
 #[test]

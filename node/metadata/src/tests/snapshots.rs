@@ -1,6 +1,7 @@
 //! Tests that snapshots preserve the state at their creation, store only changes, and leave nothing behind
 //! when deleted.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -225,7 +226,7 @@ proptest! {
                     let (text, root, was) = taken.remove(step.1 % taken.len());
                     assert_eq!(picture(&node.view(), root), was);
                     node.delete_snapshot(&text);
-                    assert!(matches!(node.view().attributes(root), Err(Failure::Rejected(FsError::Stale))));
+                    assert_matches!(node.view().attributes(root), Err(Failure::Rejected(FsError::Stale)));
                 }
                 20 => node.free_all(),
                 // The work that the leader has planned is applied only after further changes.

@@ -1,5 +1,6 @@
 //! One short scenario for each rule of the state machine.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -40,7 +41,7 @@ fn retry_returns_the_stored_result() {
         Command::single(create(ROOT, "a", NewKind::Directory)),
     );
     let answer = node.apply(LogBody::Call(first.clone())).result;
-    assert!(matches!(answer, ApplyResult::Outcome(Ok(_))));
+    assert_matches!(answer, ApplyResult::Outcome(Ok(_)));
     assert_eq!(node.apply(LogBody::Call(first.clone())).result, answer);
     // An error is stored too, and is returned again even if its cause is gone.
     let refused = ApplyResult::Outcome(Err(FsError::Exists));
@@ -54,10 +55,10 @@ fn retry_returns_the_stored_result() {
     );
     other_lane.request.lane = Lane(1);
     other_lane.request.sequence = 1;
-    assert!(matches!(
+    assert_matches!(
         node.apply(LogBody::Call(other_lane)).result,
         ApplyResult::Outcome(Ok(_))
-    ));
+    );
     assert_eq!(node.apply(LogBody::Call(again.clone())).result, refused);
     // A mutation is not executed if its sequence number is old or follows a gap.
     assert_eq!(
@@ -121,10 +122,10 @@ fn chunk_below_low_water_is_refused() {
     // A command's low-water mark applies only to the chunks of later commands, not to its own.
     let mut mutation = node.mutation(SessionId(1), write_chunks(target, 1, 5, &[0], 10));
     mutation.chunk_low_water = 9;
-    assert!(matches!(
+    assert_matches!(
         node.apply(LogBody::Call(mutation)).result,
         ApplyResult::Outcome(Ok(_))
-    ));
+    );
     assert_eq!(
         node.view()
             .session(SessionId(1))
@@ -342,7 +343,7 @@ fn a_snapshot_that_is_damaged_changes_nothing() {
     unknown.last_mut().unwrap().table = 200;
     let twice: Vec<Row> = rows.iter().take(1).chain(&rows).cloned().collect();
     for bad in [&damaged, &unknown, &twice] {
-        assert!(matches!(refused(bad), Err(StorageFault::BadSnapshot { .. })));
+        assert_matches!(refused(bad), Err(StorageFault::BadSnapshot { .. }));
     }
     // A snapshot that ends before its position is not installed either.
     let mut cut_short = node.store.begin_install().unwrap();
@@ -412,10 +413,10 @@ fn a_damaged_row_is_a_fault_and_never_an_answer() {
         .to_vec();
     value[4] ^= 0x10;
     Arc::make_mut(&mut view.layers.active).set(Table::Inodes, key, Some(Arc::from(value)));
-    assert!(matches!(
+    assert_matches!(
         view.lookup(ROOT, &name("f")),
         Err(Failure::Fault(StorageFault::Decode(_)))
-    ));
+    );
 }
 
 #[test]

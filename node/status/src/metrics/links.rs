@@ -75,6 +75,8 @@ fn if_slow(link: LinkStatistics) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -90,7 +92,7 @@ mod tests {
             };
             slow_links(1, &Vec::from_iter((2..).zip(rates).map(link)), &[])
         };
-        assert!(matches!(&sentences([1; 3])[..], [one] if one.starts_with("every link from node 1")));
+        assert_matches!(&sentences([1; 3])[..], [one] if one.starts_with("every link from node 1"));
         assert_eq!(sentences([1, 1, SLOW_BYTES_PER_S]).len(), 2);
     }
 }

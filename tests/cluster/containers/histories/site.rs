@@ -179,7 +179,7 @@ impl Site {
                 &format!("`docker {words}` hangs on {}", WORKERS[at]),
             );
         }
-        output.status.success().then_some(()).ok_or(said)
+        output.status.success().ok_or(said)
     }
 
     pub fn start_node(&self) {

@@ -1,15 +1,14 @@
 //! Tests that a data directory keeps its identity and cannot be used by another node.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
 fn a_folder_keeps_its_identity_and_refuses_another_slot() {
     let dir = tempfile::tempdir().unwrap();
     let directory = DataDirectory::open(dir.path(), 2).unwrap();
-    assert!(matches!(
-        DataDirectory::open(dir.path(), 2),
-        Err(IdentityError::InUse(_))
-    ));
+    assert_matches!(DataDirectory::open(dir.path(), 2), Err(IdentityError::InUse(_)));
     let id = directory.id();
     let member = Member {
         id,
@@ -27,14 +26,14 @@ fn a_folder_keeps_its_identity_and_refuses_another_slot() {
     let again = DataDirectory::open(dir.path(), 2).unwrap();
     assert_eq!((again.id(), again.membership()), (id, Some(membership)));
     drop(again);
-    assert!(matches!(
+    assert_matches!(
         DataDirectory::open(dir.path(), 1),
         Err(IdentityError::OtherSlot {
             found: 2,
             wanted: 1,
             ..
         })
-    ));
+    );
 }
 
 #[test]
@@ -109,10 +108,10 @@ fn wiped_directory_is_new_incarnation() {
     );
     std::fs::remove_file(dir.path().join(IDENTITY_FILE)).unwrap();
     std::fs::write(dir.path().join("holiday.jpg"), b"x").unwrap();
-    assert!(matches!(
+    assert_matches!(
         DataDirectory::open(dir.path(), 1),
         Err(IdentityError::NoIdentity(_))
-    ));
+    );
     let strange = tempfile::tempdir().unwrap();
     std::fs::write(strange.path().join("holiday.jpg"), b"x").unwrap();
     assert!(DataDirectory::open(strange.path(), 1).is_err());

@@ -109,9 +109,7 @@ impl Recovery {
         let sent = self.context.consensus.effects_sent_and_dropped().0;
         // After the timeout, the status is preliminary.
         let _ = self
-            .until(CATCH_UP_TIMEOUT, || {
-                self.has_processed(sent).then_some(()).ok_or(())
-            })
+            .until(CATCH_UP_TIMEOUT, || self.has_processed(sent).ok_or(()))
             .await;
         let recovery = Arc::clone(self);
         let named = quorumfs_runtime::blocking(move || {

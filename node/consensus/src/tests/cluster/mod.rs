@@ -6,6 +6,8 @@ mod node;
 mod slow;
 mod transfer;
 
+use std::assert_matches;
+
 use crate::VoterSets;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -585,7 +587,7 @@ async fn lost_log_needs_new_incarnation() {
     cluster.kill(only);
     std::fs::remove_dir_all(cluster.node(only).log_directory()).unwrap();
     let started = cluster.try_restart(only).await;
-    assert!(matches!(started, Err(ConsensusError::LogLost { .. })));
+    assert_matches!(started, Err(ConsensusError::LogLost { .. }));
 }
 
 #[tokio::test(crate = "quorumfs_machines", flavor = "multi_thread")]

@@ -305,6 +305,8 @@ fn check_limits(text: &str, elements_max: usize) -> Result<(), BadXml> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -366,15 +368,15 @@ mod tests {
     #[test]
     fn entities_and_other_elements_are_refused() {
         let entity = r#"<!DOCTYPE x [<!ENTITY a "aaaa">]><D:propfind xmlns:D="DAV:">&a;</D:propfind>"#;
-        assert!(matches!(parse(entity, "propfind"), Err(BadXml::Syntax(_))));
+        assert_matches!(parse(entity, "propfind"), Err(BadXml::Syntax(_)));
         assert_eq!(
             parse("<propfind/>", "propfind").unwrap_err(),
             BadXml::OtherElement("propfind")
         );
         let unbound = r#"<D:propfind xmlns:D="DAV:"><x:y xmlns:x=""/></D:propfind>"#;
-        assert!(matches!(parse(unbound, "propfind"), Err(BadXml::Syntax(_))));
+        assert_matches!(parse(unbound, "propfind"), Err(BadXml::Syntax(_)));
         let deep = format!("{}{}", "<a>".repeat(36_000), "</a>".repeat(36_000));
-        assert!(matches!(parse(&deep, "propfind"), Err(BadXml::Exceeds(..))));
+        assert_matches!(parse(&deep, "propfind"), Err(BadXml::Exceeds(..)));
     }
 
     #[test]

@@ -195,7 +195,7 @@ impl<'a> Decision<'a> {
     }
 
     fn require_if(&self, is_permitted: bool) -> Result<(), CallError> {
-        is_permitted.then_some(()).ok_or_else(|| self.access.denial())
+        is_permitted.ok_or_else(|| self.access.denial())
     }
 
     fn owns(&self, inode: &Attributes) -> bool {

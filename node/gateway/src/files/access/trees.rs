@@ -183,7 +183,7 @@ impl Access {
                 }
             }
         }
-        is_complete.then_some(()).ok_or_else(|| self.denial())
+        is_complete.ok_or_else(|| self.denial())
     }
 
     async fn remove(&self, required: Option<&[Operation]>, removals: &[Operation]) -> Result<(), CallError> {

@@ -63,7 +63,6 @@ impl Inspect for Meter {
         let length = chunk.len() as u64;
         self.bytes += length;
         (self.in_flight.fetch_add(length, Ordering::Relaxed) + length <= self.bytes_max)
-            .then_some(())
             .ok_or_else(link_is_full)
     }
 }

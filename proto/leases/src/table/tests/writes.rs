@@ -1,5 +1,7 @@
 //! Write leases: who gets them, when they end, and what they may add to a quota.
 
+use std::assert_matches;
+
 use quorumfs_proto::lease::Allowance;
 
 use super::*;
@@ -144,9 +146,7 @@ fn a_holder_is_asked_about_idle_leases_until_it_answers() {
     }
     assert!(table.pass_time(ms(250), ms(250)).is_empty());
     let asked = table.pass_time(ms(250), ms(750));
-    assert!(
-        matches!(&asked[..], [(A, Recall { scope: RecallScope::IdleWrites(both), .. })] if both.len() == 2)
-    );
+    assert_matches!(&asked[..], [(A, Recall { scope: RecallScope::IdleWrites(both), .. })] if both.len() == 2);
     assert!(table.pass_time(ms(250), ms(1500)).is_empty());
     assert_eq!(table.pass_time(ms(250), ms(2750)), asked);
     table.returned(A, asked[0].1.number, &[FILE]);
