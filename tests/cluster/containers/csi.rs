@@ -395,6 +395,9 @@ fn detach_fences_the_writer() {
     run(a, "quorumfs init a");
     let [old, new] = [b, c].map(|machine| Worker::join(&sandbox, a, machine));
     let id = &old.create(volume("data", 8 * MIB)).unwrap();
+    // An interrupted attachment leaves a token without a record, which must not lock the volume.
+    new.attach(id, MODE).unwrap();
+    run(a, "quorumfs rm -r /csi/attachments");
     old.set_up(id, MODE, "/run/pod");
     assert_eq!(
         code(old.publish(id, MODE, "/run/second", false)),

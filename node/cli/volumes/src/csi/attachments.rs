@@ -12,7 +12,7 @@ use super::checks::Access;
 use super::drafts::Drafts;
 use super::store::token_directory;
 use crate::cluster::token_request;
-use crate::holding::{Answer, Holding};
+use crate::holding::{Answer, Holding, holds};
 use crate::previous_release::Record;
 
 /// Makes `worker` the only one that may use the volume.
@@ -21,6 +21,11 @@ pub fn attach_alone(holding: Holding, worker: &str, drafts: &Drafts) -> anyhow::
     if record.admit(worker)? && holding.is_held_by(worker)? {
         return Ok(());
     }
+    // The request of a controller that has died can create its token after the detach, and nothing else would
+    // revoke that. If it belongs to an attachment that is still in progress, the record picks the winner.
+    holding.cluster.revoke_where(|token, is_used| {
+        holds(token, holding.id) && token.machine() != worker && !is_used && token.last_use.is_none()
+    })?;
     let path = token_directory(holding.cluster, holding.id)?;
     let created = match holding.acquire(worker, &path, Hold::Take)? {
         Answer::Granted(created) => created,
