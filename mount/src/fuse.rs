@@ -524,8 +524,10 @@ impl fuser::Filesystem for AdapterSlot {
             self.filesystem.note_cached_read(handle.0);
         }
         let transfer = transfer(request, flags);
+        let (interrupted_by, process) = self.transfer_interrupted_by(handle.0, flags);
         self.serve_until(
-            self.transfer_interrupted_by(handle.0, flags),
+            interrupted_by,
+            process,
             (Verb::Read, request, inode, reply),
             Yield::Data(|bytes: &Bytes| bytes.len() as u64),
             move |fs| async move { fs.read(handle.0, offset, size, transfer).await },
@@ -573,8 +575,10 @@ impl fuser::Filesystem for AdapterSlot {
         let mut part = (position != WritePosition::At(offset))
             .then(|| self.appends.arrive((inode, thread), offset, transfer.order.0));
         let rollbacks = (flags.0 & (libc::O_DIRECT | libc::O_APPEND) != 0).then(|| self.rollbacks.clone());
+        let (interrupted_by, process) = self.transfer_interrupted_by(handle.0, flags);
         self.serve_write(
-            self.transfer_interrupted_by(handle.0, flags),
+            interrupted_by,
+            process,
             request,
             inode,
             reply,

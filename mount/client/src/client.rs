@@ -241,7 +241,7 @@ impl Client {
     /// Ends the session of a process that is known to have ended, so that what the session held is released
     /// immediately.
     #[quorumfs_macros::compiled_once]
-    pub async fn end_predecessor(&self, (session, secret): (SessionId, SessionSecret)) {
+    pub async fn end_predecessor(&self, session: SessionId, secret: SessionSecret) {
         let call = ClientRequest::CloseSessionWithKey { session, secret };
         match self.inner.mutator.calls.execute(&call).await {
             Some(ClientResponse::Session(_)) => {

@@ -311,19 +311,21 @@ impl FuseAdapter {
         work: impl FnOnce(Arc<Filesystem>) -> Work,
         respond: impl FnOnce(Reply, Value) + Send + 'static,
     ) {
-        self.serve_until((interrupted_by(call.0), 0), call, yields, work, respond);
+        self.serve_until(interrupted_by(call.0), 0, call, yields, work, respond);
     }
 
     /// Like [`FuseAdapter::serve_yielding`], with the signals that interrupt the request, and with
     /// [`Caller::process`].
     pub(super) fn serve_until<Reply: Refuse, Work: Pending<Value>, Value: Send + 'static>(
         &self,
-        (interrupted_by, process): (InterruptedBy, u32),
-        (verb, request, inode, reply): Call<'_, Reply>,
+        interrupted_by: InterruptedBy,
+        process: u32,
+        call: Call<'_, Reply>,
         yields: Yield<Value>,
         work: impl FnOnce(Arc<Filesystem>) -> Work,
         respond: impl FnOnce(Reply, Value) + Send + 'static,
     ) {
+        let (verb, request, inode, reply) = call;
         if self.filesystem.is_disconnected() {
             return reply.refuse(Errno::ENOTCONN);
         }
@@ -392,7 +394,8 @@ impl FuseAdapter {
     /// Like [`FuseAdapter::serve`], for a write of `data`, which first waits for space in memory.
     pub(super) fn serve_write<Work: Pending<u32>>(
         &self,
-        interrupted_by: (InterruptedBy, u32),
+        interrupted_by: InterruptedBy,
+        process: u32,
         request: &Request,
         inode: INodeNo,
         reply: ReplyWrite,
@@ -402,6 +405,7 @@ impl FuseAdapter {
         let payload = self.payloads.take(data);
         self.serve_until(
             interrupted_by,
+            process,
             (Verb::Write, request, inode, reply),
             Yield::Data(|written: &u32| u64::from(*written)),
             move |fs| work(fs, payload),

@@ -49,7 +49,14 @@ pub fn start(leader: &Arc<LeaderCalls>) {
         .start_with_state(step);
 }
 
-async fn step(leader: Arc<LeaderCalls>, (checks, checked_at): &mut (u64, Option<Instant>)) -> StepResult {
+#[derive(Default)]
+struct Progress {
+    checks: u64,
+    checked_at: Option<Instant>,
+}
+
+async fn step(leader: Arc<LeaderCalls>, progress: &mut Progress) -> StepResult {
+    let Progress { checks, checked_at } = progress;
     let passed = checked_at
         .take()
         .map_or(Duration::ZERO, |at| at.elapsed().min(2 * CHECK_INTERVAL));

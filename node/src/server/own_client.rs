@@ -32,22 +32,31 @@ pub fn start_client(
     config: &Config,
     client: watch::Sender<ClientHandle>,
 ) {
-    let own = Arc::new(ChunkStreams::new(node));
-    context
-        .tasks
-        .worker("own-session", &(own, context.clone(), config.clone(), client))
-        .start(open_client);
+    let opening = Opening {
+        own: Arc::new(ChunkStreams::new(node)),
+        context: context.clone(),
+        config: config.clone(),
+        client,
+    };
+    context.tasks.worker("own-session", &opening).start(open_client);
+}
+
+#[derive(Clone)]
+struct Opening {
+    own: Arc<ChunkStreams>,
+    context: Arc<Context>,
+    config: Config,
+    client: watch::Sender<ClientHandle>,
 }
 
 /// Opens the session through which the HTTP API reads and writes files, retrying until there is a leader.
-async fn open_client(
-    (own, context, config, client): (
-        Arc<ChunkStreams>,
-        Arc<Context>,
-        Config,
-        watch::Sender<ClientHandle>,
-    ),
-) -> StepResult {
+async fn open_client(opening: Opening) -> StepResult {
+    let Opening {
+        own,
+        context,
+        config,
+        client,
+    } = opening;
     let mut addresses = config.members;
     addresses.retain(|member| *member != config.grpc);
     addresses.insert(0, config.grpc);

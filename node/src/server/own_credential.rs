@@ -24,18 +24,38 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// lock. Then keeps the current session's credential on disk for the next process.
 pub fn start(tasks: &Arc<Tasks>, directory: &Path, client: Client) {
     tasks
-        .worker("session-credential", &(directory.join(SESSION_FILE), client))
+        .worker(
+            "session-credential",
+            &Keeper {
+                file: directory.join(SESSION_FILE),
+                client,
+            },
+        )
         .now_and_every(POLL_INTERVAL)
         .start_with_state(keep);
 }
 
-/// `kept` is the generation of the session in the file, once this process has written it.
-async fn keep((file, client): (PathBuf, Client), (has_begun, kept): &mut (bool, Option<u64>)) -> StepResult {
+#[derive(Clone)]
+struct Keeper {
+    file: PathBuf,
+    client: Client,
+}
+
+#[derive(Default)]
+struct Progress {
+    has_begun: bool,
+    /// The generation of the session in the file, once this process has written it.
+    kept: Option<u64>,
+}
+
+async fn keep(keeper: Keeper, progress: &mut Progress) -> StepResult {
+    let Keeper { file, client } = keeper;
+    let Progress { has_begun, kept } = progress;
     if !std::mem::replace(has_begun, true)
         && let Ok(bytes) = std::fs::read(&file)
     {
         match codec::decode(&bytes) {
-            Ok(predecessor) => client.end_predecessor(predecessor).await,
+            Ok((session, secret)) => client.end_predecessor(session, secret).await,
             Err(error) => {
                 warn!(%error, file = %file.display(), "cannot read the last session of this node; it will expire")
             }

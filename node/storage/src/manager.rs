@@ -68,6 +68,13 @@ pub struct DiskManager {
     usage: Mutex<Usage>,
 }
 
+/// What the watching of the disks keeps between its steps.
+#[derive(Default)]
+struct WatchState {
+    tick: u64,
+    watchdogs: BTreeMap<PathBuf, Watchdog>,
+}
+
 impl DiskManager {
     /// Begins to open the disks of the disk list, and to add the new ones among `configured`. It touches none
     /// of them itself: each [is opening](Disks::is_opening) until it is in service, or [`Disks::list`] says
@@ -150,10 +157,8 @@ impl DiskManager {
             .start_with_state(Self::watch);
     }
 
-    async fn watch(
-        self: Arc<Self>,
-        (tick, watchdogs): &mut (u64, BTreeMap<PathBuf, Watchdog>),
-    ) -> StepResult {
+    async fn watch(self: Arc<Self>, state: &mut WatchState) -> StepResult {
+        let WatchState { tick, watchdogs } = state;
         *tick += 1;
         watchdogs.retain(|_, watchdog| watchdog.store.is_in_service());
         if self.disks.is_single() && self.disks.absent.lock().is_empty() {
