@@ -101,8 +101,8 @@
 //! # Layers
 //!
 //! [`server`] builds and connects the node's components. [`grpc`] exposes them to mounts and peers, and
-//! [`quorumfs_node_http`] to administrators; both reach them through [`quorumfs_node_shared`]. The components,
-//! and all decisions about data and metadata, belong in
+//! [`quorumfs_node_http`] to administrators; both reach them through [`quorumfs_node_shared`]. The
+//! components, and all decisions about data and metadata, belong in
 //! [`quorumfs_node_cluster`] and [`quorumfs_node_leader`].
 //!
 //! [`WritePath::put_chunk`]: quorumfs_node_leader::write::WritePath::put_chunk

@@ -161,8 +161,8 @@ pub const GROWING_FILES: u32 = 42;
 pub const FULL_DISKS: u32 = 43;
 /// A token is one record (`LogBody::CreateCredential`, and layout 2 of `tokens` and `mount_tokens`).
 pub const CREDENTIALS: u32 = FULL_DISKS;
-/// The facts of a session's client are fields (`LogBody::OpenClientSession`, and layout 2 of `sessions` and of
-/// the rows `absent_mount`).
+/// The facts of a session's client are fields (`LogBody::OpenClientSession`, and layout 2 of `sessions` and
+/// of the rows `absent_mount`).
 pub const SESSION_FIELDS: u32 = FULL_DISKS;
 /// The level of the previous release. A cluster serves nothing below it, and refuses the nodes that lack it.
 pub const OLDEST: u32 = GROWING_FILES;

@@ -63,7 +63,8 @@ pub const COMMAND_CHUNKS_MAX: usize = 256;
 /// earlier entries, and still stays below [`MESSAGE_BYTES_MAX`].
 pub const COMMAND_BYTES_MAX: usize = (CHUNK_BYTES_MAX as usize) + (64 << 10);
 
-/// Maximum length of a session's description, and of each other text about its client. Longer ones are truncated.
+/// Maximum length of a session's description, and of each other text about its client. Longer ones are
+/// truncated.
 pub const SESSION_TEXT_BYTES_MAX: usize = 1024;
 
 /// The number of lanes per session, which limits a client's concurrent mutations.

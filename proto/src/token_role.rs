@@ -73,8 +73,8 @@ pub enum VolumePurpose {
     },
 }
 
-/// The condition under which a worker gets a token with the purpose [`VolumePurpose::Attachment`]. The workers
-/// that have such a token for a volume *hold* it.
+/// The condition under which a worker gets a token with the purpose [`VolumePurpose::Attachment`]. The
+/// workers that have such a token for a volume *hold* it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Hold {

@@ -14,8 +14,9 @@
 //! openraft does nothing else while it saves a vote, not even a purge. So in this state, a request with a new
 //! vote waits until no other write is waiting for space.
 //!
-//! If no purge can free that space, only a snapshot helps. A new leader sends one only after it has learnt that
-//! its log does not continue this node's, so that conflict is reported without waiting ([`Stream::conflict`]).
+//! If no purge can free that space, only a snapshot helps. A new leader sends one only after it has learnt
+//! that its log does not continue this node's, so that conflict is reported without waiting
+//! ([`Stream::conflict`]).
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};

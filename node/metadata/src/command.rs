@@ -505,10 +505,11 @@ pub enum LogBody {
         /// Maximum number of rows that this step frees.
         work_max: u32,
     },
-    /// Creates an API token or a mount token with all its facts, and gives it to its user. Repeating the entry
-    /// has no effect. Fails with [`FsError::Exists`] if the ID is in use, with [`FsError::NoSpace`] if there are
-    /// too many tokens or quotas, and like [`People::give_token`](crate::people::People::give_token). From
-    /// [`level::CREDENTIALS`] on, where it replaces the other entries that create tokens.
+    /// Creates an API token or a mount token with all its facts, and gives it to its user. Repeating the
+    /// entry has no effect. Fails with [`FsError::Exists`] if the ID is in use, with [`FsError::NoSpace`] if
+    /// there are too many tokens or quotas, and like
+    /// [`People::give_token`](crate::people::People::give_token). From [`level::CREDENTIALS`] on, where it
+    /// replaces the other entries that create tokens.
     #[display("create token {:016x}", id.0)]
     CreateCredential {
         /// ID of the token.
@@ -521,8 +522,8 @@ pub enum LogBody {
         /// A random key, which is stored if the cluster has none yet.
         cluster_key: ClusterKey,
     },
-    /// Like [`LogBody::OpenScopedSession`] or, without a token, [`LogBody::OpenSessionWithKey`], but the facts
-    /// of the client are fields. From [`level::SESSION_FIELDS`] on.
+    /// Like [`LogBody::OpenScopedSession`] or, without a token, [`LogBody::OpenSessionWithKey`], but the
+    /// facts of the client are fields. From [`level::SESSION_FIELDS`] on.
     #[display("open session {session}")]
     OpenClientSession {
         /// Random ID chosen by the client.
@@ -537,8 +538,8 @@ pub enum LogBody {
 }
 
 impl LogBody {
-    /// Returns the feature level that the cluster needs before this body is proposed. Nothing is proposed below
-    /// [`level::OLDEST`], and a client's command has a level of its own, which the write path checks.
+    /// Returns the feature level that the cluster needs before this body is proposed. Nothing is proposed
+    /// below [`level::OLDEST`], and a client's command has a level of its own, which the write path checks.
     pub fn level(&self) -> u32 {
         match self {
             LogBody::FreeUnlinked { .. } | LogBody::FreeFile { .. } => level::FULL_DISKS,

@@ -567,8 +567,8 @@ impl Node {
     }
 }
 
-/// Returns the warning about a certificate that needs renewal. `holder` names its holder in a way that outlasts
-/// restarts and upgrades, unlike `shown_holder`.
+/// Returns the warning about a certificate that needs renewal. `holder` names its holder in a way that
+/// outlasts restarts and upgrades, unlike `shown_holder`.
 fn expiry_warning(
     shown_holder: &str,
     holder: String,

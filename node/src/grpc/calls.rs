@@ -149,8 +149,8 @@ fn served_level(node: &Node) -> u32 {
     applied.max(level::OLDEST)
 }
 
-/// Whether `request` comes from a mount that is too old even to keep its session. One that validates its files
-/// keeps the session that it has, so that it can still commit its changes.
+/// Whether `request` comes from a mount that is too old even to keep its session. One that validates its
+/// files keeps the session that it has, so that it can still commit its changes.
 fn is_of_outdated_mount(request: &wire::CallRequest) -> bool {
     request.takes_leases && !request.validates_files
 }

@@ -66,7 +66,8 @@ pub struct TokenRequest {
     /// Also return the token's S3 keys. A mount token has none.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub s3: bool,
-    /// What the token is for. By default, a name such as `volumes of NAME` gives the role that it had in 0.6.0.
+    /// What the token is for. By default, a name such as `volumes of NAME` gives the role that it had in
+    /// 0.6.0.
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",
@@ -153,8 +154,8 @@ pub struct TokenView {
 decoded_with_role!(TokenView);
 
 impl TokenView {
-    /// Returns the name of the machine for which it was made. Unless its role has one, that is taken to be its
-    /// own name.
+    /// Returns the name of the machine for which it was made. Unless its role has one, that is taken to be
+    /// its own name.
     pub fn machine(&self) -> &str {
         self.role.machine().unwrap_or(&self.name)
     }

@@ -32,7 +32,8 @@ pub struct Saving {
     pub client: SessionClient,
 }
 
-/// The uncommitted changes of a mount at the time of a save. The first format has a description as its `Client`.
+/// The uncommitted changes of a mount at the time of a save. The first format has a description as its
+/// `Client`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Contents<Client = SessionClient> {
     pub(crate) cluster: ClusterId,

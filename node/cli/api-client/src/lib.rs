@@ -3,8 +3,8 @@
 //! [`Connection`] has the options that say how to reach a cluster, and [`Node`] sends the requests. The
 //! public modules have the requests that several commands, the backups and the volume plugin share.
 //!
-//! It relies only on the declared endpoints (`quorumfs_api::endpoints`) and on WebDAV, and must also work with
-//! nodes of the previous release. It knows neither a node's internals nor the commands.
+//! It relies only on the declared endpoints (`quorumfs_api::endpoints`) and on WebDAV, and must also work
+//! with nodes of the previous release. It knows neither a node's internals nor the commands.
 
 #![deny(
     clippy::print_stdout,

@@ -1,8 +1,8 @@
 //! Gives a volume to one worker at a time, for both front ends.
 //!
 //! A worker *holds* a volume while it has a token for it with the purpose `Attachment`. The cluster creates
-//! such a token only if no other worker has one ([`Hold`]). Revoking it frees the volume and ends the worker's
-//! writes, which is a *volume fence*. Neither needs space, and renames and restores change neither.
+//! such a token only if no other worker has one ([`Hold`]). Revoking it frees the volume and ends the
+//! worker's writes, which is a *volume fence*. Neither needs space, and renames and restores change neither.
 //!
 //! The workers of a CSI volume in a multi-node mode get such tokens without a condition, so that a detach
 //! fences them too.

@@ -1,11 +1,11 @@
-//! What the workers and nodes of 0.6.0 need, which know no [`Hold`](quorumfs_proto::token_role::Hold). It stays
-//! for one release.
+//! What the workers and nodes of 0.6.0 need, which know no [`Hold`](quorumfs_proto::token_role::Hold). It
+//! stays for one release.
 //!
 //! Those workers recognize a holder's token by its name, and keep a [`Record`] of the holder:
-//! - Under Docker, such a worker creates its token without a condition, and withdraws it if another worker then
-//!   has one. Whichever token comes first thus wins against either release.
-//! - Under CSI, their controllers attach a volume only in the record, and their workers stage it only with one.
-//!   So every attachment has a record too, and a worker checks it.
+//! - Under Docker, such a worker creates its token without a condition, and withdraws it if another worker
+//!   then has one. Whichever token comes first thus wins against either release.
+//! - Under CSI, their controllers attach a volume only in the record, and their workers stage it only with
+//!   one. So every attachment has a record too, and a worker checks it.
 //!
 //! Two uses of the record need a replacement before it can go: it names the writer in the mode
 //! `MULTI_NODE_SINGLE_WRITER`, and tells Docker's next holder whose token an administrator has revoked.
@@ -47,8 +47,8 @@ pub fn acquire(holding: Holding, worker: &str, path: &str) -> anyhow::Result<Ans
     Ok(Answer::Held(Box::new(rival)))
 }
 
-/// The directory `csi/attachments/KEY`, with one subdirectory: `on-WORKER` or `leaving-WORKER`. It has no file
-/// data, so that a volume can be detached and deleted on full disks.
+/// The directory `csi/attachments/KEY`, with one subdirectory: `on-WORKER` or `leaving-WORKER`. It has no
+/// file data, so that a volume can be detached and deleted on full disks.
 pub struct Record<'a> {
     holding: Holding<'a>,
 }

@@ -87,9 +87,9 @@ pub enum Purpose {
     Growth,
     /// Opening the log: the file may take the last space of the disk.
     Opening,
-    /// Growth while a vote waits behind earlier entries. Until the vote is written, openraft neither purges nor
-    /// installs a snapshot, so nothing would free space. The file may take the last space too, and is as small
-    /// as possible.
+    /// Growth while a vote waits behind earlier entries. Until the vote is written, openraft neither purges
+    /// nor installs a snapshot, so nothing would free space. The file may take the last space too, and is as
+    /// small as possible.
     Vote,
 }
 

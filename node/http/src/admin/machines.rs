@@ -1,8 +1,8 @@
 //! `/machines`: lists the machines, and begins or ends their fences.
 //!
-//! One log entry fences a machine and all mounts that name it. A mount that cannot store its machine's key, as
-//! on a read-only root, is only listed under a host name. Such mounts are fenced one by one, and reported as
-//! gaps, because nothing keeps their programs from mounting again.
+//! One log entry fences a machine and all mounts that name it. A mount that cannot store its machine's key,
+//! as on a read-only root, is only listed under a host name. Such mounts are fenced one by one, and reported
+//! as gaps, because nothing keeps their programs from mounting again.
 
 mod listing;
 

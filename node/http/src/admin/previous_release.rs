@@ -21,7 +21,8 @@ pub(super) async fn create_credential(
     id: TokenId,
     credential: &Credential,
 ) -> Result<Result<(), FsError>, ApiError> {
-    // The mount token of the backup job `restore` has the name of a role, but no program looks for it by that.
+    // The mount token of the backup job `restore` has the name of a role, but no program looks for it by
+    // that.
     let is_of_job = parts(node)?.context.view().backup_job(id).is_some();
     if !is_of_job && !credential.is_role_in_name() {
         return Err(ErrorCode::MembershipRefused.because(AdminError::upgrade_incomplete().to_string()));

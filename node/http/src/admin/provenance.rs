@@ -63,8 +63,8 @@ impl FromRequestParts<Arc<Node>> for Creator {
     }
 }
 
-/// Records the creators of a node's invitation, a backup job or a user's password. A new token has them in its
-/// record.
+/// Records the creators of a node's invitation, a backup job or a user's password. A new token has them in
+/// its record.
 pub(super) async fn record(node: &Node, id: TokenId, provenance: &Provenance) -> Result<(), ApiError> {
     let provenance = provenance.clone();
     call_leader(

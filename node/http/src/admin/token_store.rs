@@ -1,6 +1,7 @@
 //! Stores a new credential through the leader, and explains a rejection.
 //!
-//! Invariant: from `level::CREDENTIALS` on, one log entry creates a credential with all its facts, or nothing.
+//! Invariant: from `level::CREDENTIALS` on, one log entry creates a credential with all its facts, or
+//! nothing.
 
 use std::time::Duration;
 

@@ -206,8 +206,8 @@ fn alias_advice(people: &People, name: &str) -> Option<String> {
     (!aliases.is_empty()).then(|| format!("{advice} {}", aliases.join(" or ")))
 }
 
-/// Gives `request` the owner and the directory of a token of the user `name`. Returns that user, with what the
-/// token is for.
+/// Gives `request` the owner and the directory of a token of the user `name`. Returns that user, with what
+/// the token is for.
 fn fit_to_user(people: &People, name: &str, request: &mut TokenRequest) -> Result<Holder, ApiError> {
     let user = rules::user(people, name)?;
     if request.owner.is_some() || request.scope == Scope::Admin {
@@ -467,8 +467,8 @@ fn is_known(parts: &Components, id: TokenId) -> Result<bool, ApiError> {
     parts.context.view().has_token(id).map_err(unreadable)
 }
 
-/// Removes an API token through the leader, and waits up to `APPLY_TIMEOUT` for this node to apply the change.
-/// Succeeds even if that wait times out.
+/// Removes an API token through the leader, and waits up to `APPLY_TIMEOUT` for this node to apply the
+/// change. Succeeds even if that wait times out.
 async fn remove_api_token(node: &Node, id: TokenId) -> Result<(), ApiError> {
     let parts = parts(node)?;
     call_leader(node, AdminRequest::SetToken(id, None)).await??;

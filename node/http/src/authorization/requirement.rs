@@ -111,8 +111,8 @@ pub(super) fn first_segment(path: &str) -> &str {
 }
 
 /// Returns the access that a request needs for a 404 or a 405: the most that any endpoint with the same first
-/// segment requires. A client that mistypes a request which it may send thus usually learns of its mistake, and
-/// no client learns about endpoints that are closed to it.
+/// segment requires. A client that mistypes a request which it may send thus usually learns of its mistake,
+/// and no client learns about endpoints that are closed to it.
 fn access_to_unserved(request: &Request) -> RequiredAccess {
     let segment = first_segment(request.uri().path());
     let related = endpoints::routes().filter(|route| first_segment(route.path) == segment);

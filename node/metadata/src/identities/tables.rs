@@ -9,7 +9,7 @@ rows_of_meta! {
     IdentitiesRow(b"identities", (), Identities),
     /// The certificates and the thefts, from level 31 on.
     CredentialsRow(b"credentials", (), Credentials),
-    /// Who has created a token in layout 1, a node's invitation or a backup job, from level 31 on. A row ends with what it
-    /// describes.
+    /// Who has created a token in layout 1, a node's invitation or a backup job, from level 31 on. A row ends
+    /// with what it describes.
     Provenances(b"provenance", TokenId, Provenance),
 }

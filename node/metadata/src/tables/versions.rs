@@ -200,8 +200,8 @@ impl Record for UnlinkedRecord {
     }
 }
 
-/// Layout 2 has the fields of [`Credential`](crate::Credential) in order. The writer chooses the layout by the
-/// feature level, so all nodes have the same, and the digest can hash a row as it is stored.
+/// Layout 2 has the fields of [`Credential`](crate::Credential) in order. The writer chooses the layout by
+/// the feature level, so all nodes have the same, and the digest can hash a row as it is stored.
 impl<Part: Serialize + DeserializeOwned> Record for Stored<Part> {
     fn encode(&self, _: u32) -> Bytes {
         match self {

@@ -3,8 +3,8 @@
 //! The order of fields and variants is part of the encoding, both in rows and in
 //! [`LogBody::CreateCredential`](crate::LogBody::CreateCredential).
 //!
-//! Invariant: what a credential may do follows from its scope, directory, reach, owner and user, and never from
-//! its name or its role.
+//! Invariant: what a credential may do follows from its scope, directory, reach, owner and user, and never
+//! from its name or its role.
 
 use quorumfs_proto::scope::{Owner, Scope};
 use quorumfs_proto::token_role::TokenRole;

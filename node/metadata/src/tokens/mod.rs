@@ -29,8 +29,8 @@ pub enum TokenScope {
     Admin,
 }
 
-/// The part of a mount token's [`Credential`](crate::Credential) that the requests of its mounts need, and that
-/// is therefore kept in memory. It is also what the rows and entries of 0.6.0 have.
+/// The part of a mount token's [`Credential`](crate::Credential) that the requests of its mounts need, and
+/// that is therefore kept in memory. It is also what the rows and entries of 0.6.0 have.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountToken {
     /// Digest of the secret part.

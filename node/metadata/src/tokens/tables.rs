@@ -32,11 +32,13 @@ rows_of_meta! {
     ClusterKeyRow(b"cluster_key", (), ClusterKey),
     /// The owners of the API tokens in layout 1 that have one, from level 30 on. A row ends with its token.
     TokenOwners(b"token_owner", TokenId, Owner),
-    /// The API tokens in layout 1 that reach only their own directories, from level 37 on. A row ends with its token.
+    /// The API tokens in layout 1 that reach only their own directories, from level 37 on. A row ends with
+    /// its token.
     LimitedTokens(b"limited_token", TokenId, ()),
     /// The share links, from level 37 on: (issuing token, link). A row ends with its token.
     Links(b"share_link", (TokenId, TokenId), Link),
-    /// The contact keys of the API tokens in layout 1 that have one, from level 34 on. A row ends with its token.
+    /// The contact keys of the API tokens in layout 1 that have one, from level 34 on. A row ends with its
+    /// token.
     ContactKeys(b"contact_key", TokenId, Sha256),
     /// By the root of a scope. Absent unless its directory has been deleted or restored.
     ScopeOrigins(b"scope_origin", InodeNumber, ScopeOrigin),

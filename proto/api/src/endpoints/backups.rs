@@ -95,7 +95,8 @@ endpoints! {
         ],
     }
 
-    /// Gives the mount tokens of a deleted directory its restored copy. Does nothing if it has no such tokens.
+    /// Gives the mount tokens of a deleted directory its restored copy. Does nothing if it has no such
+    /// tokens.
     ReviveMountTokens<'a> {
         route: Post "/restores/mount-tokens",
         requires: Cluster(Admin),
@@ -229,8 +230,8 @@ endpoints! {
         statuses: [204 => "The time was recorded", 404 => "There is no such job", NO_LEADER],
     }
 
-    /// Returns the cluster's CAs to a backup machine or worker that cannot verify the node, and so must not send
-    /// its token.
+    /// Returns the cluster's CAs to a backup machine or worker that cannot verify the node, and so must not
+    /// send its token.
     ///
     /// The key of the MAC is the SHA-256 of the last run's `contact_secret` or, before the first run, of the
     /// token's last part. A worker sets its key with `/contact-key`.

@@ -18,7 +18,8 @@ endpoints! {
         statuses: [200 => "The state of the CA", 409 => "The cluster does not use TLS", NO_LEADER],
     }
 
-    /// Copies the key of the nodes' CA to every node, so that each can invite nodes and renew its certificate.
+    /// Copies the key of the nodes' CA to every node, so that each can invite nodes and renew its
+    /// certificate.
     AdoptAuthority<'a> {
         route: Put "/authority",
         requires: Cluster(Admin),
@@ -40,7 +41,8 @@ endpoints! {
         statuses: [200 => "The state of the CA", 409 => "The step is not possible now", NO_LEADER],
     }
 
-    /// Returns the members' keys, the certificates that the cluster has issued or accepted, and the revoked keys.
+    /// Returns the members' keys, the certificates that the cluster has issued or accepted, and the revoked
+    /// keys.
     ///
     /// A certificate that was signed outside the cluster is listed from its first use on.
     ListCertificates {

@@ -1,7 +1,7 @@
 //! Generates the OpenAPI document from the declarations.
 //!
-//! It adds what follows from rules: the IDs of operations, the errors of authorization and of JSON bodies, and
-//! the body of every error.
+//! It adds what follows from rules: the IDs of operations, the errors of authorization and of JSON bodies,
+//! and the body of every error.
 
 use std::collections::BTreeMap;
 

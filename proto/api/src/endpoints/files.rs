@@ -16,11 +16,11 @@ endpoints! {
 
     /// Returns a directory, or some of its entries, as a tar or ZIP archive.
     ///
-    /// Paths in the archive begin with the name of the directory (`files` for the root). If a file is written in
-    /// place while it is read, the connection is aborted. The same happens if a ZIP archive exceeds the node's
-    /// memory for indexes, which suffices for at least 100,000 entries with paths of 250 bytes. ZIP archives are
-    /// not compressed. If the token may not read some entries, the archive lacks them, and ends with a file that
-    /// says so.
+    /// Paths in the archive begin with the name of the directory (`files` for the root). If a file is written
+    /// in place while it is read, the connection is aborted. The same happens if a ZIP archive exceeds the
+    /// node's memory for indexes, which suffices for at least 100,000 entries with paths of 250 bytes. ZIP
+    /// archives are not compressed. If the token may not read some entries, the archive lacks them, and ends
+    /// with a file that says so.
     GetArchive<'a> {
         route: Get "/archive/{*path}",
         empty_path: ["/"],
@@ -61,8 +61,8 @@ endpoints! {
 
     /// Downloads a file, or a byte range of it.
     ///
-    /// All bytes belong to the version in the `ETag`; if that version cannot be read to the end, the connection
-    /// is aborted. `/download/{path}` and `/upload/{path}` return the same response.
+    /// All bytes belong to the version in the `ETag`; if that version cannot be read to the end, the
+    /// connection is aborted. `/download/{path}` and `/upload/{path}` return the same response.
     Download<'a> {
         route: Get | Head "/download/{*path}",
         empty_path: ["", "/"],
@@ -290,8 +290,9 @@ endpoints! {
 
     /// Downloads a shared file, or a shared directory as a tar archive.
     ///
-    /// The link is the only credential, apart from its password. A browser gets a page for a directory. Ranges
-    /// and conditions work as in `/download/{path}`. Each parameter takes a path below the shared directory.
+    /// The link is the only credential, apart from its password. A browser gets a page for a directory.
+    /// Ranges and conditions work as in `/download/{path}`. Each parameter takes a path below the shared
+    /// directory.
     DownloadShared<'a> {
         route: Get | Head "/shared/{*link}",
         requires: Public,
@@ -358,7 +359,8 @@ endpoints! {
 
     /// Returns the disk usage of a directory and of each of its subdirectories.
     ///
-    /// Totals for large directories are cached for up to a minute; `Cache-Control: max-age=0` bypasses the cache.
+    /// Totals for large directories are cached for up to a minute; `Cache-Control: max-age=0` bypasses the
+    /// cache.
     GetUsage<'a> {
         route: Get "/usage/{*path}",
         empty_path: ["", "/"],

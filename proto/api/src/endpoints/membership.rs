@@ -70,7 +70,8 @@ endpoints! {
 
     /// Adds a node that is waiting to join.
     ///
-    /// The node joins as a learner. If the cluster needs another voter, it is promoted once it has all its data.
+    /// The node joins as a learner. If the cluster needs another voter, it is promoted once it has all its
+    /// data.
     AddMember<'a> {
         route: Post "/membership/add",
         requires: Cluster(Admin),
@@ -86,14 +87,15 @@ endpoints! {
 
     /// Removes members, or cancels their removal.
     ///
-    /// Their data is first re-replicated to the remaining nodes. The members are then removed and can be stopped.
+    /// Their data is first re-replicated to the remaining nodes. The members are then removed and can be
+    /// stopped.
     ///
     /// - 200: the members were removed. If `removal` is not null, the remaining nodes are still fetching the
     ///   latest writes; keep the removed nodes' data directories until it is null.
     /// - 202: the removal is still in progress. Repeat the request to see its progress.
     ///
-    /// Without a layout table, an odd number of voters must remain, a new removal replaces a pending one, and the
-    /// request must be repeated after an election.
+    /// Without a layout table, an odd number of voters must remain, a new removal replaces a pending one, and
+    /// the request must be repeated after an election.
     RemoveMembers<'a> {
         route: Post "/membership/remove",
         requires: Cluster(Admin),
@@ -120,8 +122,8 @@ endpoints! {
 
     /// Transfers leadership to another voter.
     ///
-    /// For one hour, the new leader does not transfer leadership automatically because of priority or latency.
-    /// Naming the current leader succeeds, and starts that hour again.
+    /// For one hour, the new leader does not transfer leadership automatically because of priority or
+    /// latency. Naming the current leader succeeds, and starts that hour again.
     TransferLeader<'a> {
         route: Post "/membership/transfer-leader",
         requires: Cluster(Admin),

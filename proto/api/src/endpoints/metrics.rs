@@ -10,9 +10,9 @@ endpoints! {
 
     /// Returns the counters of this node since it started.
     ///
-    /// The leader counts the calls of all clients; other nodes count only requests that they received themselves.
-    /// The format is JSON, or the Prometheus text format 0.0.4 if the `Accept` header names `text/plain` or
-    /// OpenMetrics, or with `?format=prometheus`.
+    /// The leader counts the calls of all clients; other nodes count only requests that they received
+    /// themselves. The format is JSON, or the Prometheus text format 0.0.4 if the `Accept` header names
+    /// `text/plain` or OpenMetrics, or with `?format=prometheus`.
     GetMetrics<'a> {
         route: Get "/metrics",
         requires: Cluster(Read),

@@ -15,8 +15,8 @@ endpoints! {
 
     /// Returns the status of this node.
     ///
-    /// The status includes the node's identity, the leader, and cluster health. It is available even without a
-    /// quorum.
+    /// The status includes the node's identity, the leader, and cluster health. It is available even without
+    /// a quorum.
     GetStatus {
         route: Get "/status",
         requires: Cluster(Read),
@@ -89,8 +89,8 @@ endpoints! {
 
     /// Returns whether this node can serve reads and writes now.
     ///
-    /// Responds with 200, or with 503 and the reason. For each request, the leader must confirm its leadership
-    /// with a quorum within 2 s.
+    /// Responds with 200, or with 503 and the reason. For each request, the leader must confirm its
+    /// leadership with a quorum within 2 s.
     CheckReady {
         route: Get "/readyz",
         requires: Public,

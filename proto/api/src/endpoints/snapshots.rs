@@ -82,8 +82,8 @@ endpoints! {
         statuses: [200 => "The retained bytes", 400 => "The name is invalid", NO_SUCH_SNAPSHOT, NO_LEADER],
     }
 
-    /// Sets the schedule of automatic snapshots. Automatic snapshots that it no longer retains are deleted within
-    /// a minute.
+    /// Sets the schedule of automatic snapshots. Automatic snapshots that it no longer retains are deleted
+    /// within a minute.
     SetSnapshotSchedule<'a> {
         route: Put "/snapshot-schedule",
         requires: Cluster(Admin),
@@ -174,11 +174,11 @@ endpoints! {
 
     /// Restores a file or directory tree from a snapshot.
     ///
-    /// File data is shared with the snapshot, not copied. Before anything is replaced, a new snapshot is taken.
-    /// `/copies` reports the progress. An administrator's restore to the original path also revives the mount
-    /// tokens and the public access of deleted directories. No restore lifts a public access block, and a token
-    /// with a fixed owner makes a copy with that user's permissions, which keeps the owner, mode and ACLs of
-    /// existing entries.
+    /// File data is shared with the snapshot, not copied. Before anything is replaced, a new snapshot is
+    /// taken. `/copies` reports the progress. An administrator's restore to the original path also revives
+    /// the mount tokens and the public access of deleted directories. No restore lifts a public access block,
+    /// and a token with a fixed owner makes a copy with that user's permissions, which keeps the owner, mode
+    /// and ACLs of existing entries.
     RestorePath<'a> {
         route: Post "/restore/{*path}",
         empty_path: ["/"],

@@ -1,5 +1,5 @@
-//! Every kind of credential of the previous release keeps its reach and its listing through a rolling upgrade,
-//! and the new release creates the same credentials during and after it.
+//! Every kind of credential of the previous release keeps its reach and its listing through a rolling
+//! upgrade, and the new release creates the same credentials during and after it.
 //!
 //! The previous release is the oracle. Invitations need TLS, and are left to
 //! `clients_work_before_and_after_their_own_upgrade`.

@@ -50,7 +50,8 @@ fn password(id: &str, user: &str) -> TokenView {
     }
 }
 
-/// Returns the nodes `a` and `b`, Anna's machine `desk`, and the machine `nuc`, which was invited as `worker1`.
+/// Returns the nodes `a` and `b`, Anna's machine `desk`, and the machine `nuc`, which was invited as
+/// `worker1`.
 fn cluster() -> Inventory {
     let members: Vec<_> = [(1, "a.x.org:1"), (2, "b.x.org:1")]
         .map(|(slot, address)| json!({"slot": slot, "incarnation": "", "grpc_address": address, "http_address": "", "voter": true}))

@@ -1,7 +1,7 @@
 //! Attaches a CSI volume to a worker, and gives that worker its tokens.
 //!
-//! In a single-node mode, attaching makes the worker the holder, with a token whose secret nobody keeps. Staging
-//! exchanges that for one to mount with, so a worker that was detached gets none.
+//! In a single-node mode, attaching makes the worker the holder, with a token whose secret nobody keeps.
+//! Staging exchanges that for one to mount with, so a worker that was detached gets none.
 
 use anyhow::{anyhow, bail};
 use quorumfs_api::access::{NewToken, TokenView};

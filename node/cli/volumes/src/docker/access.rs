@@ -69,8 +69,8 @@ impl Volume<'_> {
         Ok(marks.read()?.unwrap_or(users.access()))
     }
 
-    /// Makes the only `user` of an unmarked volume its holder, because it may have a mount. No other worker may
-    /// do that for it, because the hold would then seem to be left over.
+    /// Makes the only `user` of an unmarked volume its holder, because it may have a mount. No other worker
+    /// may do that for it, because the hold would then seem to be left over.
     fn make_holder(&self, user: &TokenView, drafts: &Drafts) -> anyhow::Result<()> {
         if user.machine() != host_name()? {
             let refusal = self.refusal(user);

@@ -1,10 +1,11 @@
 //! Stores whether a volume is single or shared, in empty directories. The workers of 0.6.0 use the same ones.
 //!
-//! A mark for the volume's inode outlasts a rename. A single volume also has one for its name, which outlasts a
-//! restore. Each mount repairs the one from the other. A shared volume has none for its name, because the next
-//! directory with that name may be a database.
+//! A mark for the volume's inode outlasts a rename. A single volume also has one for its name, which outlasts
+//! a restore. Each mount repairs the one from the other. A shared volume has none for its name, because the
+//! next directory with that name may be a database.
 //!
-//! Invariant: a single mark overrides a shared one, so an interrupted change never shares a volume by mistake.
+//! Invariant: a single mark overrides a shared one, so an interrupted change never shares a volume by
+//! mistake.
 
 use quorumfs_api_client::files::ATTACHMENTS;
 

@@ -1,7 +1,8 @@
-//! Gives a single volume of Docker or Podman to the worker that starts a container, until that one releases it.
+//! Gives a single volume of Docker or Podman to the worker that starts a container, until that one releases
+//! it.
 //!
-//! Invariant: a worker mounts only as the holder, and only if no other worker has the volume mounted from when
-//! it was shared. Revoking the holder's token frees the volume, and a start needs no space.
+//! Invariant: a worker mounts only as the holder, and only if no other worker has the volume mounted from
+//! when it was shared. Revoking the holder's token frees the volume, and a start needs no space.
 
 use anyhow::{Context as _, anyhow, ensure};
 use quorumfs_api::access::TokenView;

@@ -55,8 +55,8 @@ impl RowWriter {
         })
     }
 
-    /// Fails unless the worker in `role` may hold its volume. The tokens of 0.6.0 count too, because their names
-    /// give them a role.
+    /// Fails unless the worker in `role` may hold its volume. The tokens of 0.6.0 count too, because their
+    /// names give them a role.
     fn require_hold(&self, role: &TokenRole, hold: Hold) -> Result<(), Failure> {
         let volume = role.held_volume().ok_or(FsError::InvalidArgument)?;
         let mut holders = self.mount_credentials()?;
@@ -79,8 +79,8 @@ impl RowWriter {
         Ok(self.put_credential(id, credential)?)
     }
 
-    /// From [`level::CONDITIONS`] on, an API token also enables authentication in a cluster that was open until
-    /// its first one.
+    /// From [`level::CONDITIONS`] on, an API token also enables authentication in a cluster that was open
+    /// until its first one.
     fn admit_api_token(&mut self, id: TokenId) -> Result<(), Failure> {
         let others = self.collect_keys::<Tokens>(KeyRange::ALL, TOKENS_MAX)?;
         if others.len() == TOKENS_MAX && !others.contains(&id) {
