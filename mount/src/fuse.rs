@@ -552,7 +552,8 @@ impl fuser::Filesystem for AdapterSlot {
         if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) {
             // Pages of a shared mapping; the process that changed them is unknown.
             return self.serve_write(
-                (InterruptedBy::FatalSignals, 0),
+                InterruptedBy::FatalSignals,
+                0,
                 request,
                 inode,
                 reply,

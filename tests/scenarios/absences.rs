@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use quorumfs_client::ClusterExt as _;
-use quorumfs_fs::{Cluster as _, WantedLock};
+use quorumfs_fs::WantedLock;
 use quorumfs_proto::lock::{LockMode, LockOwner, LockRange};
 use quorumfs_proto::{FsError, InodeNumber, Operation, Query};
 use quorumfs_sim::files::File;

@@ -1,7 +1,6 @@
 //! P4: a retried call takes effect once and gets the same reply as the first attempt.
 
 use bytes::Bytes;
-use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::call::{ClientResponse, Mutation};
 use quorumfs_proto::command::{
     Command, IfExists, NewKind, OpenBySender, Operation, Privileges, RenameMode, Target,

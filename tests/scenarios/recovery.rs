@@ -4,7 +4,6 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::call::ClientResponse;
 use quorumfs_proto::command::{Command, NewKind, Operation, Privileges, Target};
 use quorumfs_proto::limits::{CHUNK_BYTES_MAX, COMMAND_CHUNKS_MAX};

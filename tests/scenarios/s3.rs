@@ -5,7 +5,6 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::call::ClientResponse;
 use quorumfs_proto::command::{NewKind, Target};
 use quorumfs_proto::key_listing::{KeyQuery, PageEnd};

@@ -4,7 +4,6 @@ use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::call::{ClientRequest, ClientResponse, Refusal};
 use quorumfs_proto::command::NewKind;
 use quorumfs_proto::{codec, level};

@@ -3,7 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::call::ClientResponse;
 use quorumfs_proto::command::{Command, NewKind, Operation, Privileges, Target};
 use quorumfs_proto::{Extent, NewChunk, OperationResult};

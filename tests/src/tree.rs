@@ -73,11 +73,11 @@ fn measure(folder: &Path) -> (u64, u64) {
         };
         if metadata.is_dir() {
             let below = measure(&entry.path());
-            files = files + below.0;
-            bytes = bytes + below.1;
+            files += below.0;
+            bytes += below.1;
         } else if metadata.is_file() {
-            files = files + 1;
-            bytes = bytes + metadata.len();
+            files += 1;
+            bytes += metadata.len();
         }
     }
     (files, bytes)
@@ -105,8 +105,8 @@ fn chosen_crates(size: TreeSize) -> Option<Vec<PathBuf>> {
             return None;
         }
         let (path, (f, b)) = crates.remove(fitting);
-        files = files + f;
-        bytes = bytes + b;
+        files += f;
+        bytes += b;
         chosen.push(path);
     }
     Some(chosen)

@@ -8,9 +8,8 @@
 //! 2. [`Cluster::put_chunk`] sends the chunk to the leader or a relay, and waits until the leader knows
 //!    that f + 1 members hold it (P2).
 //! 3. [`ClusterExt::mutate`] takes a lane, identifies the command by (session, lane, sequence) and sends it
-//! over
-//!    the stream of calls to the current leader. It retries with the same ID until there is a result (P4,
-//!    P6). A new leader that does not know whether the chunks are durable first has the client put them
+//!    over the stream of calls to the current leader. It retries with the same ID until there is a result
+//!    (P4, P6). A new leader that does not know whether the chunks are durable first has the client put them
 //!    again. If the caller stops waiting, the mutation is voided in the background: a no-op is sent under the
 //!    same ID. No other mutation is sent until one of the two is applied, so the abandoned mutation cannot
 //!    take effect after a later change.

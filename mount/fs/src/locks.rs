@@ -36,6 +36,7 @@ use quorumfs_runtime::Retry;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
+use crate::Put;
 use crate::commit::Committer;
 use crate::handles::{Handle, OpenFile};
 use crate::kernel::interrupt::{check_interrupted, interruptible, uninterruptible};
@@ -43,7 +44,6 @@ use crate::metadata::Metadata;
 use crate::mount::Mount;
 use crate::mount::lock_table::{LockManager, LockState, LockedFile};
 use crate::pages::KernelPages;
-use crate::{Cluster, Put};
 
 /// The pause between attempts to report this mount's locks to the cluster.
 const REPORT_RETRY_PAUSE: Duration = Duration::from_secs(1);

@@ -707,7 +707,7 @@ impl Retries {
             1
         };
         self.last = extents;
-        self.total = self.total + 1;
+        self.total += 1;
         for chunk_span in chunk_spans(&view.range) {
             open_inode.state.lock().extents.forget(chunk_span);
         }

@@ -147,7 +147,7 @@ impl OpenSegment {
             table.push(entry, Mark::Live);
         }
         self.end = layout.end();
-        self.records = self.records + 1;
+        self.records += 1;
         self.is_changed = true;
         entry
     }
@@ -217,6 +217,7 @@ pub struct SegmentWriter {
 impl SegmentWriter {
     /// Creates a writer whose next segment is `next_sequence`; `full` are segments that could not be sealed
     /// yet.
+    #[expect(clippy::too_many_arguments, reason = "each argument is a field")]
     pub fn new(
         directory: PathBuf,
         folder: File,

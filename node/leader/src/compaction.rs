@@ -323,7 +323,7 @@ impl Compactor {
             // The limit keeps a suspended process from resting for twenty times its suspension.
             let took = took.min(RETRY_AFTER);
             survey = rest;
-            spent = spent + took;
+            spent += took;
             if let Some(plan) = plan? {
                 return Ok((plan, spent));
             }
@@ -364,7 +364,7 @@ impl Compactor {
                     self.metrics.compaction.lock().failures += 1;
                     sleep(RETRY_AFTER).await;
                     has_found_work = true;
-                    attempts = attempts + 1;
+                    attempts += 1;
                     // One failing move must not hold up the others.
                     if attempts < ATTEMPTS_MAX {
                         moves.push(next);
@@ -372,7 +372,7 @@ impl Compactor {
                     }
                 }
             }
-            pending_bytes = pending_bytes - next.bytes();
+            pending_bytes -= next.bytes();
             attempts = 0;
         }
         self.metrics.compaction.lock().pending_bytes = 0;

@@ -173,6 +173,10 @@ pub async fn serve_grpc(
 }
 
 /// Serves HTTP and S3 until `stopping` is true, then rejects requests until `stopped` is true.
+#[expect(
+    clippy::too_many_arguments,
+    reason = "it has one caller, which hands over each part"
+)]
 pub async fn serve_http(
     config: Config,
     tls: Option<Tls>,

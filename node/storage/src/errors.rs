@@ -40,7 +40,7 @@ impl ErrorCounts {
     /// Counts one bad replica on `disk`.
     pub fn add(&mut self, disk: &Path, now_unix_ms: u64) {
         let errors = self.0.entry(disk.display().to_string()).or_default();
-        errors.count = errors.count + 1;
+        errors.count += 1;
         errors.last_unix_ms = now_unix_ms;
         errors.is_recent = true;
     }

@@ -88,7 +88,7 @@ impl Pacing {
             if acknowledged > 0 {
                 self.window.adjust(acknowledged, self.in_flight, &sample, now);
             }
-            self.in_flight = self.in_flight - acknowledged;
+            self.in_flight -= acknowledged;
             self.sampled_at = now;
             let room = self.room();
             if wanted <= room {

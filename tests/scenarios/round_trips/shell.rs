@@ -4,7 +4,6 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
-use quorumfs_client::Cluster as _;
 use quorumfs_fs::{Durability, FsOptions, Handle, NewFile, Transfer, WritePosition};
 use quorumfs_machines::{Hardware, Link, Machine};
 use quorumfs_proto::command::{AttributeChanges, Privileges};

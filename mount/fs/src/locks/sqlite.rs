@@ -19,7 +19,6 @@ use quorumfs_proto::lock::{Lock, LockMode, LockOwner, LockRange};
 use quorumfs_proto::{FsError, InodeNumber, Name, Query};
 
 use super::{FileLocks, NO_HANDLE, WantedLock};
-use crate::Cluster;
 use crate::handles::Handle;
 use crate::mount::lock_table::{LockManager, LockState, LockedFile};
 

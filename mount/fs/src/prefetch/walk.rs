@@ -223,7 +223,7 @@ impl Walk {
                 self.credit += 3 * cost;
                 self.misses = 0;
                 self.returns = 0;
-                self.consumed = self.consumed + cost;
+                self.consumed += cost;
                 self.is_due |= self.consumed >= self.window.min(window_max) / 4;
             }
             None if self.path.is_empty() => {}

@@ -134,7 +134,7 @@ impl RecoveryDirectory {
         if let Some(owner) = self.mount.cluster.scope().and_then(|scope| scope.owner) {
             inode.uid = owner.uid;
             inode.gid = owner.gid;
-            inode.mode = inode.mode & 0o1777;
+            inode.mode &= 0o1777;
         }
         inode
     }

@@ -50,7 +50,7 @@ impl Hasher {
             self.skip_to(offset);
             let (part, rest) = bytes.split_at(bytes.len().min(UNIT_BYTES as usize - self.unit.len()));
             self.unit.extend_from_slice(part);
-            offset = offset + part.len() as u64;
+            offset += part.len() as u64;
             bytes = rest;
         }
     }

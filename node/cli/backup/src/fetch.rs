@@ -105,7 +105,7 @@ impl Fetcher<'_> {
         let mut count = 0;
         let mut total_bytes = 0_u64;
         for wanted in self.missing()?.filter(is_due) {
-            count = count + 1;
+            count += 1;
             total_bytes = total_bytes.saturating_add(wanted?.version.size);
         }
         if count == 0 {

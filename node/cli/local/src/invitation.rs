@@ -143,8 +143,6 @@ impl NodeString {
 
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
-
     use super::*;
 
     #[test]
@@ -155,10 +153,10 @@ mod tests {
             ..NodeString::default()
         };
         let text = invitation.encode().unwrap();
-        assert_matches!(
+        assert!(matches!(
             Pasted::decode(&text),
             Ok(Pasted::Node(NodeString { slot: 7, .. }))
-        );
+        ));
         for at in 0..text.len() {
             for changed in [
                 text[..at].to_string(),

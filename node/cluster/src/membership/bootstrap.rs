@@ -443,8 +443,6 @@ fn decide(
 
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
-
     use super::*;
     use quorumfs_proto::{Addresses, NodeId};
 
@@ -509,8 +507,12 @@ mod tests {
         };
         assert_eq!(made, same);
         let silent = Err("127.0.0.1:3032: does not respond".to_string());
-        assert_matches!(decide(&[empty(1), empty(2), silent], &own, &config(), true), Err(r) if r.contains("3032"));
-        assert_matches!(decide(&[empty(1), empty(3), empty(2)], &own, &config(), true), Err(r) if r.contains("slot"));
+        assert!(
+            matches!(decide(&[empty(1), empty(2), silent], &own, &config(), true), Err(r) if r.contains("3032"))
+        );
+        assert!(
+            matches!(decide(&[empty(1), empty(3), empty(2)], &own, &config(), true), Err(r) if r.contains("slot"))
+        );
     }
 
     #[test]
@@ -556,13 +558,13 @@ mod tests {
             profile: Profile::default(),
         });
         let answers = [empty(1), made, empty(3)];
-        assert_matches!(
+        assert!(matches!(
             decide(&answers, &member(1, 11), &config(), true),
             Ok(Decision::Bind { .. })
-        );
+        ));
         let wiped = decide(&answers, &member(1, 99), &config(), true);
-        assert_matches!(wiped, Ok(Decision::Join { reason, at, .. })
-            if reason.contains("must rejoin before it votes") && at == ["127.0.0.1:3031"]);
+        assert!(matches!(wiped, Ok(Decision::Join { reason, at, .. })
+            if reason.contains("must rejoin before it votes") && at == ["127.0.0.1:3031"]));
         // A node with data from an earlier incarnation does not bootstrap a cluster, even if all others
         // would.
         let all_empty = [empty(1), empty(2), empty(3)];

@@ -86,7 +86,7 @@ impl SegmentWriter {
             if open.fits(CHUNK_BYTES_MAX) {
                 let (layout, head) = open.next_record(chunk);
                 open.end = layout.end();
-                open.records = open.records + 1;
+                open.records += 1;
                 records.push((chunk, layout, head));
             }
         }

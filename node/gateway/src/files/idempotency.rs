@@ -122,8 +122,6 @@ impl<Reply> Drop for PendingUpload<Reply> {
 
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
-
     use super::*;
 
     fn subject(size_bytes: u64) -> Subject {
@@ -153,7 +151,7 @@ mod tests {
         let first = fresh(&memory, "k");
         assert_eq!(error(&memory, "k", 1), 409, "under way");
         first.complete(42);
-        assert_matches!(memory.begin("k", subject(1)), Ok(Lookup::Done(42)));
+        assert!(matches!(memory.begin("k", subject(1)), Ok(Lookup::Done(42))));
         assert_eq!(error(&memory, "k", 2), 422, "another size");
     }
 
@@ -170,8 +168,8 @@ mod tests {
         for (response, key) in ["a", "b", "c"].into_iter().enumerate() {
             fresh(&memory, key).complete(response as u32);
         }
-        assert_matches!(memory.begin("b", subject(1)), Ok(Lookup::Done(1)));
-        assert_matches!(memory.begin("c", subject(1)), Ok(Lookup::Done(2)));
+        assert!(matches!(memory.begin("b", subject(1)), Ok(Lookup::Done(1))));
+        assert!(matches!(memory.begin("c", subject(1)), Ok(Lookup::Done(2))));
         fresh(&memory, "a");
     }
 }

@@ -23,10 +23,10 @@ impl RowWriter {
             return Err(FsError::Stale.into());
         }
         for (id, invitation) in &next.invitations {
-            if let (None, Some(secret)) = (&invitation.node, invitation.redeemed_by.map(Sha256)) {
-                if self.summary.feature_level >= level::MACHINES || self.mount_token(*id).is_some() {
-                    self.change_credential(*id, |credential| credential.secret = secret)?;
-                }
+            if let (None, Some(secret)) = (&invitation.node, invitation.redeemed_by.map(Sha256))
+                && (self.summary.feature_level >= level::MACHINES || self.mount_token(*id).is_some())
+            {
+                self.change_credential(*id, |credential| credential.secret = secret)?;
             }
         }
         self.put::<IdentitiesRow>(&(), next);

@@ -185,6 +185,10 @@ impl LeaseTable {
     /// `recorded_at` is the index of the log entry that has recorded the lease; without one, only a lease
     /// that the session holds already is granted again. `quota_spaces` are the quotas that count the inode,
     /// with the index of the state that they show.
+    #[expect(
+        clippy::too_many_arguments,
+        reason = "the table reads no state, so it is given every fact"
+    )]
     pub fn grant_write(
         &mut self,
         session: SessionId,
