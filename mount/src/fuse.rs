@@ -554,9 +554,7 @@ impl fuser::Filesystem for AdapterSlot {
             return self.serve_write(
                 InterruptedBy::FatalSignals,
                 0,
-                request,
-                inode,
-                reply,
+                (Verb::Write, request, inode, reply),
                 data,
                 move |fs, payload| async move {
                     let (data, _permit) = payload.bytes().await?;
@@ -580,9 +578,7 @@ impl fuser::Filesystem for AdapterSlot {
         self.serve_write(
             interrupted_by,
             process,
-            request,
-            inode,
-            reply,
+            (Verb::Write, request, inode, reply),
             data,
             move |fs, payload| async move {
                 let write = async {

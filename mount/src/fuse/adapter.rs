@@ -396,9 +396,7 @@ impl FuseAdapter {
         &self,
         interrupted_by: InterruptedBy,
         process: u32,
-        request: &Request,
-        inode: INodeNo,
-        reply: ReplyWrite,
+        call: Call<'_, ReplyWrite>,
         data: &[u8],
         work: impl FnOnce(Arc<Filesystem>, Payload) -> Work + Send + 'static,
     ) {
@@ -406,7 +404,7 @@ impl FuseAdapter {
         self.serve_until(
             interrupted_by,
             process,
-            (Verb::Write, request, inode, reply),
+            call,
             Yield::Data(|written: &u32| u64::from(*written)),
             move |fs| work(fs, payload),
             |reply, written: u32| reply.written(written),

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::calls::{connect, created, first_mutation, make};
 use crate::fake::{Act, Fake};
-use quorumfs_client::ClusterExt as _;
 use quorumfs_client::Client;
+use quorumfs_client::ClusterExt as _;
 use quorumfs_proto::{FsError, Outcome, SessionId};
 
 const MS: Duration = Duration::from_millis(1);
