@@ -406,8 +406,8 @@ fn every_credential_keeps_its_reach() {
     // Our command states the role, which a node of the previous release rejects as an unknown field.
     let script = format!(
         "export QUORUMFS_NODE={} QUORUMFS_TOKEN_FILE='{}'
-        quorumfs invite d --volumes --long
-        quorumfs invite --revoke d",
+        quorumfs invite d --volumes --long 2>&1
+        quorumfs invite --revoke d 2>&1",
         cluster.http(2).address(),
         cluster.data_directory(2).join("admin-token").display()
     );
