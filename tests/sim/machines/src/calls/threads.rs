@@ -1,4 +1,4 @@
-//! Calls for threads, waiting, clocks and random bytes.
+//! Calls for threads and processes, waiting, clocks and random bytes.
 
 use std::ffi::{c_int, c_uint, c_void};
 use std::slice::from_raw_parts_mut;
@@ -42,6 +42,8 @@ replace! {
     };
     // Locks yield a few times before they block. The holder runs only once they block.
     fn sched_yield() -> c_int => |_| Ok(0);
+    // Descriptions of sessions contain this ID, so the real one would make the disks differ between runs.
+    fn getpid() -> libc::pid_t => |_| Ok(1);
     fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int => |call| {
         let now = call.clock(clock);
         time.write(timespec { tv_sec: now.as_secs() as i64, tv_nsec: now.subsec_nanos().into() });
