@@ -230,7 +230,11 @@ fn read_attributes(directory: &Path, attributes: &[&CStr]) -> io::Result<()> {
             // SAFETY: the name ends with NUL, and with a size of 0 nothing is written.
             let read =
                 unsafe { libc::fgetxattr(root.as_raw_fd(), attribute.as_ptr(), std::ptr::null_mut(), 0) };
-            Ok(Errno::result(read).map(drop)?)
+            match Errno::result(read) {
+                // The mount was fenced since the open. fsync still tells whether writes were lost.
+                Err(Errno::EACCES) => root.sync_all(),
+                read => Ok(read.map(drop)?),
+            }
         }),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => sync_as_owner(directory)
             .unwrap_or_else(|| {
