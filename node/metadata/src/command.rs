@@ -18,7 +18,7 @@ use quorumfs_proto::{
 use serde::{Deserialize, Serialize};
 
 use super::tokens::credential::Credential;
-use super::tokens::old_rows::Token;
+use super::tokens::layouts::Token;
 use super::tokens::{ClusterKey, MountToken, TokenId};
 use crate::backups::JobChange;
 use crate::identities::{Credentials, Identities, Provenance};

@@ -14,8 +14,7 @@ use quorumfs_proto::{ChunkId, InodeNumber, Lane, Name, SessionId, SymlinkTarget,
 
 use super::command::SessionKey;
 use super::tokens::TokenId;
-use super::tokens::old_rows::Token;
-use super::tokens::tables::Stored;
+use super::tokens::layouts::{Stored, Token};
 
 mod hidden;
 mod keys;

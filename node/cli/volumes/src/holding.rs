@@ -15,7 +15,6 @@ use quorumfs_proto::token_role::{Hold, TokenRole, VolumePurpose};
 
 use crate::cluster::{Cluster, token_request};
 use crate::csi::ids::{VolumeId, digest};
-use crate::previous_release;
 
 /// A refusal is repeated only if the rival has come and gone meanwhile.
 const ATTEMPTS_MAX: usize = 3;
@@ -84,8 +83,8 @@ impl<'a> Holding<'a> {
             }
             match self.cluster.create_token(&request) {
                 Err(error) if has_error_code(&error, ErrorCode::HoldRefused) => {}
-                Err(error) if previous_release::lacks_holds(&error) => {
-                    return previous_release::acquire(*self, worker, path);
+                Err(error) if lacks_holds(&error) => {
+                    return acquire_without_hold(*self, worker, path);
                 }
                 created => return Ok(Answer::Granted(Box::new(created?))),
             }
@@ -106,4 +105,21 @@ impl<'a> Holding<'a> {
             tokens.iter().try_for_each(|token| self.cluster.revoke(token))?;
         }
     }
+}
+
+/// Whether a request with a hold has failed because this node, or another one, runs 0.6.0.
+fn lacks_holds(error: &anyhow::Error) -> bool {
+    has_error_code(error, ErrorCode::InvalidJson) || has_error_code(error, ErrorCode::NotSupported)
+}
+
+/// Replaces [`Holding::acquire`] in such a cluster. Two workers that start together may both be refused.
+fn acquire_without_hold(holding: Holding, worker: &str, path: &str) -> anyhow::Result<Answer> {
+    let created = holding
+        .cluster
+        .create_token(&token_request(holding.role(worker), path))?;
+    let Some(rival) = holding.rival_of(worker)? else {
+        return Ok(Answer::Granted(Box::new(created)));
+    };
+    holding.cluster.revoke(&created.view)?;
+    Ok(Answer::Held(Box::new(rival)))
 }

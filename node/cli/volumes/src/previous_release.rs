@@ -17,35 +17,17 @@ use anyhow::{bail, ensure};
 use quorumfs_api::endpoints::DeleteFile;
 use quorumfs_api::errors::ErrorCode;
 use quorumfs_api_client::files::ATTACHMENTS;
-use quorumfs_api_client::{has_error_code, unless};
+use quorumfs_api_client::unless;
 use tonic::Status;
 
-use crate::cluster::token_request;
 use crate::csi::drafts::Drafts;
 use crate::csi::store::{exclude_attachments, names_in};
-use crate::holding::{Answer, Holding};
+use crate::holding::Holding;
 
 const ON: &str = "on-";
 const LEAVING: &str = "leaving-";
 /// The kernel's limit for a host name.
 const WORKER_BYTES_MAX: usize = 64;
-
-/// Whether a request with a hold has failed because this node, or another one, runs 0.6.0.
-pub fn lacks_holds(error: &anyhow::Error) -> bool {
-    has_error_code(error, ErrorCode::InvalidJson) || has_error_code(error, ErrorCode::NotSupported)
-}
-
-/// Replaces [`Holding::acquire`] in such a cluster. Two workers that start together may both be refused.
-pub fn acquire(holding: Holding, worker: &str, path: &str) -> anyhow::Result<Answer> {
-    let created = holding
-        .cluster
-        .create_token(&token_request(holding.role(worker), path))?;
-    let Some(rival) = holding.rival_of(worker)? else {
-        return Ok(Answer::Granted(Box::new(created)));
-    };
-    holding.cluster.revoke(&created.view)?;
-    Ok(Answer::Held(Box::new(rival)))
-}
 
 /// The directory `csi/attachments/KEY`, with one subdirectory: `on-WORKER` or `leaving-WORKER`. It has no
 /// file data, so that a volume can be detached and deleted on full disks.

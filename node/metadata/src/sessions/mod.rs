@@ -1,5 +1,6 @@
 //! Sessions, their write leases and their deferred operations.
 
+pub(crate) mod absent;
 pub(crate) mod apply;
 pub(crate) mod deferral;
 pub(crate) mod mounts;

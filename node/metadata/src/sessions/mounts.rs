@@ -7,14 +7,13 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorumfs_proto::{FsError, MountId, SessionClient, SessionId, Timestamp, level};
-use serde::{Deserialize, Serialize};
+use quorumfs_proto::{FsError, MountId, SessionClient, SessionId, level};
 
+pub use super::absent::AbsentMount;
 use crate::fault::{Failure, StorageFault};
 use crate::machines::tables::MachineFences;
 use crate::store::overlay::KeyRange;
-use crate::tables::{LockSessions, Rows as _, SessionRecord, Sessions, rows_of_meta};
-use crate::tokens::TokenId;
+use crate::tables::{LockSessions, Rows as _, Sessions, rows_of_meta};
 use crate::view::View;
 
 rows_of_meta! {
@@ -26,27 +25,6 @@ rows_of_meta! {
 
 /// The successor of the sessions of a fenced machine.
 pub(crate) const FENCED: SessionId = SessionId(0);
-
-/// What is known of a mount after the end of a session.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AbsentMount {
-    /// The session that ended last.
-    pub session: SessionId,
-    /// The record of that session.
-    pub record: SessionRecord,
-    /// The mount token of that session.
-    pub token: Option<TokenId>,
-    /// The last few sessions before it, newest first.
-    pub(crate) earlier: Vec<SessionId>,
-    /// When the mount was fenced.
-    pub fenced: Option<Timestamp>,
-}
-
-impl AbsentMount {
-    pub(crate) fn sessions(&self) -> impl Iterator<Item = SessionId> + '_ {
-        std::iter::once(self.session).chain(self.earlier.iter().copied())
-    }
-}
 
 impl View {
     /// Returns the mounts that have no live session, including fenced ones.

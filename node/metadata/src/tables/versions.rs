@@ -28,8 +28,8 @@ use super::records::{
     UnlinkedRecord, WalkRecord,
 };
 use crate::command::SessionKey;
-use crate::sessions::mounts::AbsentMount;
-use crate::tokens::tables::Stored;
+use crate::sessions::absent::AbsentMount;
+use crate::tokens::layouts::Stored;
 use crate::tokens::{ClusterKey, TokenId};
 
 /// A value in a table.

@@ -12,7 +12,8 @@ use crate::identities::{Ancestor, Identities, InvitationRecord, Provenance};
 use crate::people::{Holder, Holding, Password, People, User};
 use crate::store::overlay::KeyRange;
 use crate::tables::{Rows, Tokens};
-use crate::tokens::tables::{ContactKeys, LimitedTokens, MountTokens, Stored, TokenOwners};
+use crate::tokens::layouts::Stored;
+use crate::tokens::tables::{ContactKeys, LimitedTokens, MountTokens, TokenOwners};
 use crate::*;
 
 const ID: TokenId = TokenId(1);

@@ -21,7 +21,8 @@ use crate::people::{Holder, Holding};
 use crate::snapshots::tables::History;
 use crate::store::overlay::KeyRange;
 use crate::tables::*;
-use crate::tokens::tables::{Reservations, Stored};
+use crate::tokens::layouts::Stored;
+use crate::tokens::tables::Reservations;
 use crate::{
     ClusterKey, Credential, LogBody, MountToken, Row, SessionKey, Token, TokenId, TokenReach, TokenScope,
     View,

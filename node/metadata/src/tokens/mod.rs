@@ -3,6 +3,7 @@
 pub(crate) mod apply;
 pub(crate) mod credential;
 pub(crate) mod directories;
+pub(crate) mod layouts;
 pub(crate) mod links;
 pub(crate) mod old_rows;
 mod queries;

@@ -6,11 +6,10 @@
 //!   writes, because audits compare them.
 
 use quorumfs_proto::token_role::TokenRole;
-use quorumfs_proto::{Name, Sha256, Timestamp};
-use serde::{Deserialize, Serialize};
 
 use super::credential::{Credential, TokenReach};
-use super::tables::{ContactKeys, LimitedTokens, MountTokens, Stored, TokenOwners};
+use super::layouts::{Stored, Token};
+use super::tables::{ContactKeys, LimitedTokens, MountTokens, TokenOwners};
 use super::{MountToken, TokenId, TokenScope};
 use crate::apply::writer::RowWriter;
 use crate::fault::StorageFault;
@@ -18,23 +17,6 @@ use crate::identities::Ancestor;
 use crate::identities::tables::Provenances;
 use crate::tables::Tokens;
 use crate::view::View;
-
-/// The part of an API token that its first row and the entries of 0.6.0 have.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Token {
-    /// Digest of the secret part.
-    pub secret: Sha256,
-    /// A human-readable label, which also states the role.
-    pub name: String,
-    /// The token's permissions.
-    pub scope: TokenScope,
-    /// The path of the subtree to which the token is restricted. Empty for the root.
-    pub directory: Vec<Name>,
-    /// The time of the command that created the token.
-    pub created: Timestamp,
-    /// The expiry time, if any.
-    pub expires: Option<Timestamp>,
-}
 
 impl From<&Credential> for Token {
     fn from(credential: &Credential) -> Token {

@@ -8,7 +8,8 @@ use quorumfs_proto::scope::Scope;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, SessionId, Timestamp};
 
-use super::tables::{ClusterKeyRow, MountTokens, ScopeOrigin, ScopeOrigins, Scopes, SessionTokens, Stored};
+use super::layouts::Stored;
+use super::tables::{ClusterKeyRow, MountTokens, ScopeOrigin, ScopeOrigins, Scopes, SessionTokens};
 use super::{ClusterKey, MountToken, TokenId};
 use crate::fault::StorageFault;
 use crate::store::overlay::{KeyRange, Layers};

@@ -7,7 +7,7 @@ use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{InodeNumber, SessionId, Sha256};
 use serde::{Deserialize, Serialize};
 
-use super::credential::Credential;
+use super::layouts::Stored;
 use super::links::Link;
 use super::{ClusterKey, MountToken, TokenId};
 use crate::store::overlay::KeyRange;
@@ -49,15 +49,6 @@ rows_of_meta! {
     /// The dead chunks of confined sessions whose low-water mark does not rule them out yet: (session,
     /// counter).
     DeadChunks(b"dead_chunk", (SessionId, u64), ()),
-}
-
-/// A row of `tokens` or `mount_tokens`.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Stored<Part> {
-    /// Layout 1, which [`super::old_rows`] completes from other rows.
-    Part(Part),
-    /// Layout 2.
-    Whole(Box<Credential>),
 }
 
 impl Links {

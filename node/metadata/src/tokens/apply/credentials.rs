@@ -22,8 +22,8 @@ use crate::people::tables::LastUses;
 use crate::store::overlay::KeyRange;
 use crate::tables::{OpenUntilToken, Tokens};
 use crate::tokens::credential::{Credential, TokenReach};
-use crate::tokens::old_rows::Token;
-use crate::tokens::tables::{Links, MountTokens, RemovedTokens, Stored};
+use crate::tokens::layouts::{Stored, Token};
+use crate::tokens::tables::{Links, MountTokens, RemovedTokens};
 use crate::tokens::{ClusterKey, MountToken, TokenId};
 
 impl RowWriter {
