@@ -189,7 +189,7 @@ style() {
   install_missing shellcheck:shellcheck
   install_venv
   step "shell, Python and JavaScript" scripts/lint.sh
-  step "import cycles" cargo nextest run --cargo-quiet --workspace --test imports
+  step "import cycles and the graph of crates" cargo nextest run --cargo-quiet --workspace --test imports --test crates
   local deny=0.19.0
   install_version cargo-deny $deny install_deny $deny
   # Advisories are skipped: they need the network, and a new one says nothing about this change.
@@ -198,7 +198,7 @@ style() {
 
 clippy() {
   step "cargo clippy" cargo clippy --quiet --workspace --all-targets -- -D warnings
-  step "examples of the macros" cargo test --quiet --package quorumfs-macros --doc
+  step "examples in the documentation" cargo test --quiet --profile $profile "${packages[@]}" --doc
 }
 documentation() {
   RUSTDOCFLAGS="-D warnings" step "cargo doc" cargo doc --quiet --workspace --no-deps --document-private-items
