@@ -107,11 +107,22 @@ impl Activity {
     /// Returns the arrival of the request that the task of the connection has just read.
     pub(super) fn arrival(&self) -> Arrival {
         let is_first = !self.has_had_request.load(Ordering::Relaxed);
-        let info = quorumfs_flow::tcp_info(&self.descriptor.load(Ordering::Relaxed));
         Arrival {
-            time: SystemTime::now()
-                - Duration::from_millis(info.map_or(0, |info| info.tcpi_last_data_recv.into())),
+            time: self.last_data_time(),
             seen: if is_first { self.began } else { Instant::now() },
+        }
+    }
+
+    /// Returns when the kernel last received data.
+    fn last_data_time(&self) -> SystemTime {
+        // The kernel reports an age, which does not fit the clock if the thread was paused between the two.
+        loop {
+            let began = Instant::now();
+            let info = quorumfs_flow::tcp_info(&self.descriptor.load(Ordering::Relaxed));
+            let now = SystemTime::now();
+            if began.elapsed() <= TIME_ERROR_MAX / 4 {
+                return now - Duration::from_millis(info.map_or(0, |info| info.tcpi_last_data_recv.into()));
+            }
         }
     }
 

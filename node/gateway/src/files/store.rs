@@ -89,6 +89,7 @@ pub(crate) struct Target {
     /// Owner and mode, which are those of the replaced file if there is one.
     pub(crate) new_file: NewFile,
     replaced: Option<Attributes>,
+    /// When the lookup of the path began. `replaced` shows whatever was stored before.
     resolved: Instant,
 }
 
@@ -257,6 +258,7 @@ impl Upload {
 
     /// Checks the path and returns the target.
     pub(crate) async fn resolve_target(&self) -> Result<Target, ApiError> {
+        let resolved = Instant::now();
         let (parents, _) = self.path.split();
         let (directory, existing) = tokio::join!(
             locate::locate_directory(&self.access, parents),
@@ -285,19 +287,20 @@ impl Upload {
             Some(_) => None,
             None => self.access.default_acl(&directory).await?,
         };
-        self.target(&directory, missing, existing, default_acl).await
+        self.target(resolved, &directory, missing, existing, default_acl)
+            .await
     }
 
-    /// Returns the target for a resolved path. `directory` is its deepest existing directory, which has
-    /// `default_acl`.
+    /// Returns the target for a path whose lookup began at `resolved`. `directory` is its deepest existing
+    /// directory, which has `default_acl`.
     pub(crate) async fn target(
         &self,
+        resolved: Instant,
         directory: &Attributes,
         missing: Vec<Name>,
         existing: Option<Attributes>,
         default_acl: Option<Acl>,
     ) -> Result<Target, ApiError> {
-        let resolved = Instant::now();
         self.access
             .require_home(self.path.names().len() - 1 - missing.len())?;
         let Owner { uid, gid } = self.access.owner_in(directory);

@@ -5,6 +5,7 @@
 //! exactly one succeeds.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::http::header::ETAG;
 use axum::response::{IntoResponse, Response};
@@ -156,6 +157,7 @@ async fn resolve(
 ) -> Result<Target, S3Error> {
     let access = &upload.access;
     let path = upload.path.names();
+    let began = Instant::now();
     let mut resolved = Resolved::of(access, path, bucket_depth).await?;
     if resolved
         .lookup
@@ -179,7 +181,7 @@ async fn resolve(
         None => None,
     };
     let mut target = upload
-        .target(&resolved.directory, missing, existing, default_acl)
+        .target(began, &resolved.directory, missing, existing, default_acl)
         .await?;
     if condition.is_about_version() {
         target
