@@ -117,8 +117,18 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
         }
         AdminRequest::ChangePeople(next) => mounts::change_people(leader(parts).await?, next).await??,
         AdminRequest::Commit(body) => commit(parts, body).await?,
-        other => {
-            let body = body_of_previous_release(other);
+        old @ (AdminRequest::SetLink(..)
+        | AdminRequest::ChangeIdentities(_)
+        | AdminRequest::ChangeCredentials(..)
+        | AdminRequest::SetTokenWithOwner(..)
+        | AdminRequest::SetLimitedToken(..)
+        | AdminRequest::SetProvenance(..)
+        | AdminRequest::NoteMachine(..)
+        | AdminRequest::SetContactKey(..)
+        | AdminRequest::SetRestore(..)
+        | AdminRequest::NoteUse(..)
+        | AdminRequest::SetWebhook(_)) => {
+            let body = body_of_previous_release(old);
             let unknown = || AdminError::Failed("the leader does not implement this request".to_string());
             commit(parts, body.ok_or_else(unknown)?).await?;
         }
