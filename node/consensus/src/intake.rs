@@ -126,8 +126,7 @@ impl Stream {
         applied: impl FnOnce() -> u64,
     ) -> Option<LogId> {
         // The entries of an earlier request may not have reached the log yet.
-        let is_idle = self.answers.upgrade()?.unanswered.lock().is_empty();
-        if !is_idle || !self.intake.log.waits_for_space() {
+        if !self.intake.log.waits_for_space() || !self.answers.upgrade()?.unanswered.lock().is_empty() {
             return None;
         }
         let applied = applied();

@@ -45,26 +45,26 @@ fn stopped(error: impl ToString) -> Status {
 }
 
 /// Why a request with entries does not reach openraft.
-enum Refusal {
+enum Rejection {
     /// The log lacks this entry, which precedes the request.
     Conflict(LogId),
     Failed(Status),
 }
 
-impl From<Status> for Refusal {
-    fn from(status: Status) -> Refusal {
-        Refusal::Failed(status)
+impl From<Status> for Rejection {
+    fn from(status: Status) -> Rejection {
+        Rejection::Failed(status)
     }
 }
 
-impl Refusal {
+impl Rejection {
     fn response(self) -> Result<wire::RaftMessage, Status> {
         match self {
-            Refusal::Conflict(missing) => {
+            Rejection::Conflict(missing) => {
                 let answer: StreamAppendResult<TypeConfig> = Err(StreamAppendError::Conflict(missing));
                 Ok(to_wire(&answer))
             }
-            Refusal::Failed(status) => Err(status),
+            Rejection::Failed(status) => Err(status),
         }
     }
 }
@@ -99,7 +99,7 @@ impl Consensus {
         S: Stream<Item = Result<wire::RaftMessage, Status>> + Send + 'static,
     {
         let this = self.0.id;
-        let refused: Arc<Mutex<Option<Refusal>>> = Arc::default();
+        let refused: Arc<Mutex<Option<Rejection>>> = Arc::default();
         let refusal = refused.clone();
         let (stream, taken) = self.0.intake.stream();
         let receiver = Arc::downgrade(&self.0);
@@ -121,7 +121,7 @@ impl Consensus {
                     // A request that waits must not keep a stopped node alive.
                     drop(receiver);
                     if let Some(missing) = conflict {
-                        return Err(Refusal::Conflict(missing));
+                        return Err(Rejection::Conflict(missing));
                     }
                     if !stream.admit(&request, message.payload.len() as u64).await {
                         return Err(Status::cancelled("the response stream was closed").into());
@@ -130,7 +130,7 @@ impl Consensus {
                     Ok(request)
                 }
             })
-            .scan(refused, |refused, request: Result<_, Refusal>| {
+            .scan(refused, |refused, request: Result<_, Rejection>| {
                 let request = request.map_err(|refusal| *refused.lock() = Some(refusal)).ok();
                 futures::future::ready(request)
             });
@@ -150,8 +150,9 @@ impl Consensus {
         // The refusal is read after the responses before it have been sent.
         let refusal = futures::stream::once(async move { refusal.lock().take() });
         Box::pin(
-            answers
-                .chain(refusal.filter_map(|refusal| futures::future::ready(refusal.map(Refusal::response)))),
+            answers.chain(
+                refusal.filter_map(|refusal| futures::future::ready(refusal.map(Rejection::response))),
+            ),
         )
     }
 
