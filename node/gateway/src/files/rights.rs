@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use quorumfs_proto::folder::Folder;
 use quorumfs_proto::permissions::{Owner, Reader, User};
 use quorumfs_proto::{Name, Timestamp};
 
@@ -40,20 +41,25 @@ impl std::fmt::Debug for Validity {
     }
 }
 
-/// The paths of a user's home and team folders.
+/// A user's home and team folders.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reach(pub Arc<[Vec<Name>]>);
+pub struct Reach(pub Arc<[Folder]>);
 
 impl Reach {
-    /// Returns the depth of the outermost folder that contains `path`, or is `path`.
+    /// Returns the outermost folder that contains `path`, or is `path`.
+    pub fn folder_of(&self, path: &[Name]) -> Option<&Folder> {
+        let around = self.0.iter().filter(|folder| path.starts_with(&folder.path));
+        around.min_by_key(|folder| folder.path.len())
+    }
+
+    /// Returns the depth of [`Reach::folder_of`].
     pub fn depth_of(&self, path: &[Name]) -> Option<usize> {
-        let around = self.0.iter().filter(|folder| path.starts_with(folder));
-        around.map(Vec::len).min()
+        self.folder_of(path).map(|folder| folder.path.len())
     }
 
     /// Whether one of the folders is in the tree at `path`.
     pub(crate) fn is_below(&self, path: &[Name]) -> bool {
-        self.0.iter().any(|folder| folder.starts_with(path))
+        self.0.iter().any(|folder| folder.path.starts_with(path))
     }
 }
 
@@ -97,7 +103,7 @@ impl Rights {
     }
 
     /// Returns the folders of a user whose credential names no directory. They are that user's S3 buckets.
-    pub(crate) fn folders(&self) -> Option<&[Vec<Name>]> {
+    pub(crate) fn folders(&self) -> Option<&[Folder]> {
         Some(&self.reach.as_ref().filter(|_| self.home.is_empty())?.0)
     }
 

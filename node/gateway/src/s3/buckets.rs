@@ -56,7 +56,7 @@ pub(super) async fn list(request: S3Request) -> Result<Response, S3Error> {
         }
     };
     if let Some(folders) = access.caller.rights.folders() {
-        for path in folders {
+        for path in folders.iter().map(|folder| &folder.path) {
             if let Some(name) = path.last() {
                 add(name, if_visible(access.resolve(path).await)?);
             }

@@ -80,8 +80,8 @@ impl Identity {
     pub(super) fn path_of(&self, bucket: &Name) -> Vec<Name> {
         let bucket = &without_alias(bucket);
         let folders = self.rights.folders().unwrap_or_default();
-        match folders.iter().find(|path| path.last() == Some(bucket)) {
-            Some(path) => path.clone(),
+        match folders.iter().find(|folder| folder.path.last() == Some(bucket)) {
+            Some(folder) => folder.path.clone(),
             None => self.rights.home.iter().chain([bucket]).cloned().collect(),
         }
     }

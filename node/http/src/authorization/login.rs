@@ -114,7 +114,11 @@ async fn permission(
         add_names(&mut permitted, &people);
     }
     if let Some((person, reach)) = person.zip(rights.reach) {
-        permitted.folders = reach.0.iter().map(|path| display(&joined(path))).collect();
+        permitted.folders = reach
+            .0
+            .iter()
+            .map(|folder| display(&joined(&folder.path)))
+            .collect();
         permitted.user = Some(person.name);
         permitted.has_password = person.has_password;
     }

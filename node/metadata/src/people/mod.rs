@@ -15,6 +15,7 @@ pub(crate) mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorumfs_proto::folder::{Folder, FolderKind};
 use quorumfs_proto::permissions::{self, Owner};
 use quorumfs_proto::{FsError, Name, Sha256, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -156,7 +157,7 @@ impl People {
 
     /// Returns the IDs with which the permissions of a user's `token` are checked, and the folders it
     /// reaches.
-    pub fn standing(&self, token: TokenId) -> Option<(permissions::User, Vec<Vec<Name>>)> {
+    pub fn standing(&self, token: TokenId) -> Option<(permissions::User, Vec<Folder>)> {
         let (_, user, holding) = self.holder(token)?;
         let (owner, names, home) = match holding {
             Holding::Links(owner, groups) => (*owner, groups & &user.groups, None),
@@ -167,12 +168,17 @@ impl People {
             groups: groups.clone().map(|group| group.gid).collect(),
             ..owner.into()
         };
-        Some((
-            actor,
-            home.into_iter()
-                .chain(groups.filter_map(|group| group.directory.clone()))
-                .collect(),
-        ))
+        let home = home.map(|path| Folder {
+            path,
+            kind: FolderKind::Home(owner),
+        });
+        let teams = groups.filter_map(|group| {
+            Some(Folder {
+                path: group.directory.clone()?,
+                kind: FolderKind::Team { gid: group.gid },
+            })
+        });
+        Some((actor, home.into_iter().chain(teams).collect()))
     }
 
     /// Returns the home of `user`, and then each team folder with the name of its group.

@@ -84,7 +84,7 @@ async fn end_links_beyond_reach(node: &Node) -> Result<(), ApiError> {
     let people = view.people();
     for ((issuer, id), link) in blocking(move || live_links(&view)).await?.map_err(refusal)? {
         if let Some((_, folders)) = people.standing(issuer)
-            && !folders.iter().any(|folder| link.path.starts_with(folder))
+            && !folders.iter().any(|folder| link.path.starts_with(&folder.path))
         {
             call_leader(
                 node,
