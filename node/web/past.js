@@ -21,7 +21,8 @@ function marked(name, mark, isFolder) {
 /** Loads the versions of a path from the snapshots. Each is a listing entry plus `seen`, the time of its snapshot. */
 function usePast(url, query = '') {
   const [past, setPast] = useState({});
-  const entries = versions => withNames(versions.map(({ entry, snapshot, is_present }) => ({ ...entry, seen: snapshot.time, isPresent: is_present })));
+  const entries = versions => withNames(versions.map(({ entry, snapshot, is_present, former_path }) =>
+    ({ ...entry, seen: snapshot.time, isPresent: is_present, formerPath: former_path, laterUrl: former_path ? url : null })));
   useEffect(() => {
     get(`/versions/${url}${query}`).then(
       found => setPast({ ...found, versions: entries(found.versions), deleted: entries(found.deleted) }),
@@ -50,7 +51,7 @@ export function Versions({ entries: [entry], ...rest }) {
   const old = entry.isOld ?? isPast(entry) ? inSnapshot(entry.url) : null;
   const url = old?.url ?? entry.url, { versions, problem } = usePast(url);
   const label = version => html`<b>${version.isFolder ? `As of ${time(version.seen)}` : `Saved ${time(version.mtime)}`}</b><br />
-    <small>${sizeOf(version)}${version.isPresent && ', same as the current version'}</small>`;
+    <small>${sizeOf(version)}${version.isPresent && ', same as the current version'}${version.formerPath && `, as /${version.formerPath}`}</small>`;
   return html`<${List} title=${`Earlier versions of ${nameOf(url)}`} versions=${versions} problem=${problem} label=${label} none="No snapshot contains this item yet." ...${rest} />`;
 }
 
@@ -79,9 +80,10 @@ function useForecast(url, request, isNeeded) {
   return forecast.key === key ? forecast.text : null;
 }
 
-/** Restores an entry whose URL leads into a snapshot. */
+/** Restores an entry whose URL leads into a snapshot. A version from before a rename goes to the later name. */
 export function Restore({ entries: [entry], onChanged, onClose }) {
-  const { url, snapshot, depth } = inSnapshot(entry.url), name = nameOf(url), { exists, problem } = usePast(url);
+  const { url, snapshot, depth } = { ...inSnapshot(entry.url), ...(entry.laterUrl && { url: entry.laterUrl, depth: 0 }) };
+  const name = nameOf(url), { exists, problem } = usePast(url);
   const beside = marked(name, snapshot, entry.isFolder), hasBeside = url && `${url}/` !== permitted.home && !isAboveFolders(url);
   const [keepsBoth, setKeepsBoth] = useState(false);
   const to = keepsBoth ? decoded(url.replace(/[^/]+$/, '')) + beside : null;

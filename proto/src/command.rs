@@ -10,6 +10,7 @@ use crate::codec;
 use crate::conflict::Seen;
 use crate::durability::{Durability, WriteBackSettings};
 use crate::error::FsError;
+use crate::fate::{WITHDRAWALS_MAX, Withdrawal};
 use crate::ids::{InodeNumber, SessionId};
 use crate::lease::Tenure;
 use crate::level;
@@ -556,6 +557,9 @@ pub enum Operation {
     /// [`FsError::NotPermitted`] after a fence of its machine, and with [`FsError::Stale`] if the first is
     /// forgotten, or one is not the sender's. Returns `Done`.
     Resume(Vec<Predecessor>),
+    /// Records that the earlier versions of each original belong to its copy, once the original is removed.
+    /// Fails with [`FsError::Stale`] if a copy is gone. Returns `Done`.
+    Withdraw(Vec<Withdrawal>),
 }
 
 impl Operation {
@@ -586,6 +590,7 @@ impl Operation {
                 | Operation::RebindPublicBuckets(_)
                 | Operation::ChangeSetting(..)
                 | Operation::EndScope(_)
+                | Operation::Withdraw(_)
                 | Operation::SetPublic { .. }
                 | Operation::SetObject { .. }
                 | Operation::Require(Condition::Restoring { .. } | Condition::Completing { .. })
@@ -653,6 +658,7 @@ impl Operation {
             Operation::Resume(sessions) if !(1..=limits::PREDECESSORS_MAX).contains(&sessions.len()) => {
                 Err(FsError::TooBig)
             }
+            Operation::Withdraw(moved) if moved.len() > WITHDRAWALS_MAX => Err(FsError::TooBig),
             Operation::ReclaimLocks { inodes, .. } if inodes.len() > limits::RECLAIMED_FILES_MAX => {
                 Err(FsError::NoLocks)
             }

@@ -164,6 +164,10 @@ pub const CREDENTIALS: u32 = FULL_DISKS;
 /// The facts of a session's client are fields (`LogBody::OpenClientSession`, and layout 2 of `sessions` and
 /// of the rows `absent_mount`).
 pub const SESSION_FIELDS: u32 = FULL_DISKS;
+/// An inode knows where its names are (layout 5 of `inodes`, table 41, `LogBody::FillPlaces`), and snapshots
+/// know how it was deleted (table 42, `Operation::Withdraw`, `Query::Fate`, `PastQuery::Renamed`). A mount
+/// token with a fixed owner copies no earlier version of another user's file that has left its scope.
+pub const PLACES: u32 = FULL_DISKS;
 /// The level of the previous release. A cluster serves nothing below it, and refuses the nodes that lack it.
 pub const OLDEST: u32 = GROWING_FILES;
 /// The highest level that this version supports.

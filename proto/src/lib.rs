@@ -24,6 +24,7 @@ pub mod crc;
 pub mod durability;
 pub mod error;
 pub mod extras;
+pub mod fate;
 pub mod folder;
 pub mod ids;
 pub mod key_listing;

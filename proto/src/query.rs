@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::attributes::{Attributes, FileKind};
 use crate::chunk::Extent;
 use crate::durability::{Durability, WriteBackSettings};
+use crate::fate::Fate;
 use crate::ids::{InodeNumber, SessionId};
 use crate::key_listing::{KeyPage, KeyQuery, KeyReader};
 use crate::lock::FileLocks;
@@ -15,7 +16,7 @@ use crate::omission::{OmissionList, PurgePreview};
 use crate::path_lock::LockedPath;
 use crate::quota::Quota;
 use crate::settings::ClusterSettings;
-use crate::snapshot::{DeletedEntries, SnapshotDetails, SnapshotId, SnapshotList, Version};
+use crate::snapshot::{DeletedEntries, FormerVersion, SnapshotDetails, SnapshotId, SnapshotList, Version};
 
 /// A query. The order of the variants is part of the encoding: append, never reorder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,6 +150,14 @@ pub enum Query {
         /// The range.
         range: std::ops::Range<u64>,
     },
+    /// Requests what has become of an inode in a snapshot, from [`crate::level::PLACES`] on: [`Reply::Fate`].
+    /// No lease covers the reply.
+    Fate {
+        /// The inode in the snapshot.
+        inode: InodeNumber,
+        /// The directory in which the snapshot has it; `None` if its place is of no interest.
+        directory: Option<InodeNumber>,
+    },
 }
 
 /// Maximum number of names in a [`Query::LookupAll`].
@@ -189,6 +198,14 @@ pub enum PastQuery {
     Purge(Vec<Name>),
     /// Requests locks, settings and space, from [`crate::level::SPACE`] on: [`Reply::SnapshotDetails`].
     Details,
+    /// Follows the file at a path through its renames, into the snapshots in which [`PastQuery::Versions`]
+    /// finds nothing. From [`crate::level::PLACES`] on: [`Reply::Renamed`].
+    Renamed {
+        /// As for `Versions`.
+        path: Vec<Name>,
+        /// As for `Versions`.
+        depth_min: u16,
+    },
 }
 
 /// The detail of the entries of a listing.
@@ -255,6 +272,10 @@ pub enum Reply {
     FileUser(Option<FileUser>),
     /// Whether the range is unchanged.
     Unchanged(bool),
+    /// The fate of an inode; `None` if it is unknown, or outside the scope of the sender's mount token.
+    Fate(Option<Box<Fate>>),
+    /// The versions of a file under other paths, newest first.
+    Renamed(Vec<FormerVersion>),
 }
 
 impl Reply {
@@ -285,7 +306,13 @@ impl Reply {
             Reply::Object(lookup) => Some(lookup.attributes()),
             _ => None,
         };
-        one.into_iter().chain(listed).chain(on_path.into_iter().flatten())
+        let fate = match self {
+            Reply::Fate(fate) => fate.as_deref(),
+            _ => None,
+        };
+        let guards = fate.into_iter().flat_map(Fate::live_attributes);
+        let found = one.into_iter().chain(listed).chain(guards);
+        found.chain(on_path.into_iter().flatten())
     }
 }
 
@@ -417,6 +444,16 @@ impl Query {
     /// Looks up `path` in every snapshot; see [`PastQuery::Versions`].
     pub fn versions(path: Vec<Name>, depth_min: u16) -> TypedQuery<Vec<Version>> {
         typed!(Versions, Query::Past(PastQuery::Versions { path, depth_min }))
+    }
+
+    /// Follows the file at `path` through its renames; see [`PastQuery::Renamed`].
+    pub fn renamed(path: Vec<Name>, depth_min: u16) -> TypedQuery<Vec<FormerVersion>> {
+        typed!(Renamed, Query::Past(PastQuery::Renamed { path, depth_min }))
+    }
+
+    /// Requests what has become of `inode`, which is in `directory` in its snapshot.
+    pub fn fate(inode: InodeNumber, directory: Option<InodeNumber>) -> TypedQuery<Option<Box<Fate>>> {
+        typed!(Fate, Query::Fate { inode, directory })
     }
 
     /// Requests the deleted entries of `directory` that snapshots still contain.

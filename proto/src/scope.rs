@@ -82,6 +82,7 @@ impl Scope {
             | Operation::AdministerSnapshots(_)
             | Operation::SetDurability(_)
             | Operation::SortNames(_)
+            | Operation::Withdraw(_)
             | Operation::SetWriteBack { .. }
             | Operation::ChangeSetting(..)
             | Operation::SetDefersRewrites(_)
@@ -146,6 +147,7 @@ impl Scope {
             | Query::Resolve { from: inode, .. }
             | Query::Attributes { inode }
             | Query::Identify { inode }
+            | Query::Fate { inode, .. }
             | Query::ReadDirectory { inode, .. }
             | Query::ReadLink { inode }
             | Query::GetXattr { inode, .. }

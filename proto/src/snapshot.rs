@@ -324,6 +324,15 @@ impl Version {
     }
 }
 
+/// A version of a file from before a rename.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerVersion {
+    /// The version of `path`.
+    pub version: Version,
+    /// The path of that time. Up to the version's depth, it has the names of today.
+    pub path: Vec<Name>,
+}
+
 /// A directory entry that exists in a snapshot but not in the live directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletedEntry {

@@ -1,4 +1,4 @@
-//! Chooses and proposes the steps that free deleted files and count usage for new quotas.
+//! Chooses and proposes the steps that free deleted files, count usage for new quotas and fill in places.
 //!
 //! Invariant: the flush of every step fits the smallest reserve, whatever the disks have free now. A node
 //! can flush only between entries, and may apply one much later. To be fast nevertheless, a *round* proposes
@@ -16,7 +16,8 @@ use quorumfs_node_cluster::replication::space::SpaceMonitor;
 
 /// Maximum number of steps in a round, which keeps it short for the commands behind it.
 const ROUND_STEPS_MAX: usize = 32;
-/// Number of directory entries that one step counts for quotas. Each may change a page of its own.
+/// Number of directory entries that one step counts for quotas, or gives places. Each may change a page of its
+/// own.
 const COUNTED_ENTRIES_MAX: u32 = 128;
 /// While a disk is full, a removed tree waits for the sessions if this many inodes do. Their rows take about
 /// a MiB.
@@ -49,6 +50,14 @@ pub(crate) fn counting_step(view: &View) -> Option<LogBody> {
     let entries_max = COUNTED_ENTRIES_MAX;
     view.counts_for_quotas()
         .then_some(LogBody::CountForQuotas { entries_max })
+}
+
+/// Returns the step that fills in the places of older inodes, if one is due. Their rows grow, so it waits
+/// while a disk is full.
+pub(crate) fn filling_step(view: &View, space: &SpaceMonitor) -> Result<Option<LogBody>, Failure> {
+    let entries_max = COUNTED_ENTRIES_MAX;
+    let is_due = view.is_filling_places()? && !space.is_any_full();
+    Ok(is_due.then_some(LogBody::FillPlaces { entries_max }))
 }
 
 /// The rounds of one piece of work. They grow, so that little work takes few entries.

@@ -33,7 +33,7 @@ use self::presence::Presence;
 use self::restore_tokens::RestoreTokens;
 use crate::call_stream::CallStream;
 use crate::client_connection::ClientConnection;
-use crate::reclaiming::{Rounds, counting_step, freeing_step};
+use crate::reclaiming::{Rounds, counting_step, filling_step, freeing_step};
 use quorumfs_metadata::{Failure, LogBody, RECLAIM_WORK_MAX, UnlinkedReply, View};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_cluster::replication::space::SpaceMonitor;
@@ -498,14 +498,17 @@ impl SessionTracker {
         }
     }
 
-    /// Frees unreachable data and counts usage for new quotas. While there is work, it runs at most half of
-    /// the time.
+    /// Frees unreachable data, counts usage for new quotas and fills in places. While there is work, it runs
+    /// at most half of the time.
     async fn reclaim(self: Arc<Self>, rounds: &mut Rounds) -> StepResult {
         let began = Instant::now();
         let step = {
             // A view that outlived the round would keep redb from reusing the pages that it frees.
             let view = self.context.view();
-            freeing_step(&view, &self.space)?.or_else(|| counting_step(&view))
+            match freeing_step(&view, &self.space)?.or_else(|| counting_step(&view)) {
+                None => filling_step(&view, &self.space)?,
+                urgent => urgent,
+            }
         };
         if let Some(step) = step {
             if let Err(error) = rounds.commit(&self.context, &step).await {

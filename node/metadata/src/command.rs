@@ -41,7 +41,7 @@ impl LogCommand {
     pub fn takes_space(&self) -> bool {
         match &self.body {
             LogBody::Call(mutation) => !mutation.command.frees_space(),
-            LogBody::Rewrite { .. } => true,
+            LogBody::Rewrite { .. } | LogBody::FillPlaces { .. } => true,
             LogBody::OpenSession { .. }
             | LogBody::EndSession { .. }
             | LogBody::ExpireSession { .. }
@@ -535,6 +535,13 @@ pub enum LogBody {
         /// The mount token that the client has presented.
         token: Option<TokenId>,
     },
+    /// One step of giving places to older inodes. The leader repeats it while
+    /// [`super::View::is_filling_places`] is true. From [`level::PLACES`] on.
+    #[display("fill in places")]
+    FillPlaces {
+        /// Maximum number of directory entries that this step examines.
+        entries_max: u32,
+    },
 }
 
 impl LogBody {
@@ -545,6 +552,7 @@ impl LogBody {
             LogBody::FreeUnlinked { .. } | LogBody::FreeFile { .. } => level::FULL_DISKS,
             LogBody::CreateCredential { .. } => level::CREDENTIALS,
             LogBody::OpenClientSession { .. } => level::SESSION_FIELDS,
+            LogBody::FillPlaces { .. } => level::PLACES,
             LogBody::Call(_)
             | LogBody::OpenSession { .. }
             | LogBody::EndSession { .. }

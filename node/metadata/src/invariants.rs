@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 
 use quorumfs_proto::{ChunkId, FileKind, InodeNumber};
 
+use crate::fates::tables::LastStates;
 use crate::fault::StorageFault;
+use crate::places::invariants::check_places;
 use crate::quotas::tables::UnnamedBytes;
 use crate::snapshots::pruning::kept_extent;
 use crate::snapshots::tables::History;
@@ -33,7 +35,7 @@ struct Tally {
 type Tallies = BTreeMap<InodeNumber, Tally>;
 
 impl View {
-    /// Checks extents, chunk references, link counts and the records of unlinked inodes.
+    /// Checks extents, chunk references, link counts, places and the records of unlinked inodes.
     ///
     /// # Panics
     /// If an invariant does not hold.
@@ -41,6 +43,13 @@ impl View {
         let mut tallies = tally(self)?;
         check_extents(self)?;
         check_unnamed_bytes(self, &tallies)?;
+        check_places(self)?;
+        for inode in self.collect_keys::<LastStates>(KeyRange::ALL, usize::MAX)? {
+            assert!(
+                self.contains::<Inodes>(&inode)? || self.has_saved::<Inodes>(&inode)?,
+                "the last state of {inode} will never be removed"
+            );
+        }
         let mut inodes = 0;
         for row in self.layers.scan::<Inodes>(KeyRange::ALL)? {
             let (inode, record) = row?;

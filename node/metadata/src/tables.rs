@@ -18,17 +18,19 @@ use super::tokens::layouts::{Stored, Token};
 
 mod hidden;
 mod keys;
+mod places;
 mod records;
 mod sorted_names;
 mod versions;
 
 pub(super) use hidden::HiddenRow;
 pub(super) use keys::{Key, KeyBytes, owner};
+pub(super) use places::{InodePlace, PlaceChange};
 pub use records::{ChunkRecord, Position, Replicas, SessionRecord};
 pub(super) use records::{
-    Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, MetaRecord, NO_CHUNK, NumberBlock, OPEN_END,
-    OmissionKey, OmissionRecord, OrphanRecord, QuotaRecord, ScopeRecord, SnapshotCounter, SnapshotLock,
-    SnapshotSet, UnlinkedRecord, WalkRecord,
+    Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, LastState, MetaRecord, NO_CHUNK, NumberBlock,
+    OPEN_END, OmissionKey, OmissionRecord, OrphanRecord, QuotaRecord, ScopeRecord, SnapshotCounter,
+    SnapshotLock, SnapshotSet, UnlinkedRecord, WalkRecord,
 };
 pub(super) use sorted_names::{SortedDirectories, SortedEntry, SortedNames, SummarizedFiles, key_segment};
 pub(super) use versions::{Record, decode};
@@ -102,6 +104,8 @@ tables! {
     38 SortedDirectories "sorted_directories",
     39 SortedNames "sorted_names",
     40 SummarizedFiles "summarized_files",
+    41 FurtherPlaces "further_places",
+    42 LastStates "last_states",
 }
 
 impl Table {

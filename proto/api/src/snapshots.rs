@@ -328,6 +328,9 @@ pub struct VersionView {
     pub entry: FileEntry,
     /// Whether this is also the current version.
     pub is_present: bool,
+    /// The file's path of that time, if it has been renamed or moved since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former_path: Option<String>,
 }
 
 /// The version history of a path.

@@ -102,6 +102,7 @@ impl Operation {
             Operation::ReclaimLocks { .. } => it.since(level::ABSENCES),
             Operation::ReclaimSharedLocks { .. } => it.since(level::FAILOVER),
             Operation::Resume(_) => it.since(level::RESUMPTION),
+            Operation::Withdraw(_) => it.since(level::PLACES),
             Operation::Accessed { .. } => it.since(level::RANGES),
             Operation::SetQuota { .. } => it.since(level::QUOTAS),
             Operation::RebindScopes(_) | Operation::EndScope(_) => it.since(level::IDENTITIES),

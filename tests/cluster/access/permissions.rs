@@ -8,9 +8,11 @@ mod leaks;
 mod over_http;
 mod posix;
 mod users;
+mod withdrawn;
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use quorumfs_tests::{Cluster, Mount, Random, Sandbox, shell};
@@ -103,8 +105,10 @@ impl Trees {
         self.shuffle_permissions(path);
     }
 
-    /// Closes, opens, replaces and deletes some entries, as root.
-    fn make_history(&mut self) {
+    /// Closes, opens, replaces and deletes some entries, as root. The directory `last` gets each entry of the
+    /// reference as it was first deleted, under its [`flattened`] path.
+    fn make_history(&mut self, last: &Path) {
+        fs::create_dir(last).unwrap();
         for _ in 0..6 {
             let Some(path) = self.pick_any() else { continue };
             let is_directory = self.tops[0].join(&path).is_dir();
@@ -113,7 +117,13 @@ impl Trees {
                 self.shuffle_permissions(&path);
                 continue;
             }
-            for top in &self.tops {
+            let all = entries_below(&self.tops[0]).into_keys().rev();
+            for entry in all.filter(|entry| Path::new(entry).starts_with(&path)) {
+                let kept = last.join(flattened(&entry));
+                let spare = last.join(format!("namesake-{}", self.random.number()));
+                fs::rename(self.tops[0].join(entry), if kept.exists() { spare } else { kept }).unwrap();
+            }
+            for top in &self.tops[1..] {
                 match is_directory {
                     true => fs::remove_dir_all(top.join(&path)).unwrap(),
                     false => fs::remove_file(top.join(&path)).unwrap(),
@@ -153,6 +163,23 @@ impl Trees {
     }
 }
 
+fn flattened(path: &str) -> String {
+    path.replace('/', "_")
+}
+
+/// Whether the file at `path` or a directory above it was deleted while it was closed to `client`, who was
+/// not its owner. `last` has the deleted entries.
+fn was_closed_last(client: &Client, last: &Path, path: &str) -> bool {
+    let ends = path.match_indices('/').map(|(at, _)| at).chain([path.len()]);
+    ends.map(|end| flattened(&path[..end])).any(|kept| {
+        let found = last.join(&kept).metadata().ok();
+        found.is_some_and(|found| {
+            let used = if found.is_dir() { kept + "/entry" } else { kept };
+            found.uid() != client.user.0 && client.locally(last, || posix::is_denied(fs::read(&used)))
+        })
+    })
+}
+
 /// Returns the numbers of operations that were denied and allowed.
 fn judge(
     sandbox: &Sandbox,
@@ -187,13 +214,15 @@ fn judge(
         .http(1)
         .post("/snapshots", format!(r#"{{"name": "{snapshot}"}}"#))
         .expect(&[201]);
-    trees.make_history();
+    let last = local.with_extension("last");
+    trees.make_history(&last);
     for path in entries_below(&then)
         .into_keys()
         .filter(|path| then.join(path).is_file())
     {
         let client = pick(&mut trees.random, clients);
-        let is_closed_today = client.locally(&local, || posix::is_denied(fs::read(&path)));
+        let is_closed_today = client.locally(&local, || posix::is_denied(fs::read(&path)))
+            || was_closed_last(&client, &last, &path);
         let read = |top: &Path, path: String| client.locally(top, || posix::run(&Operation::Read(path)));
         let expected = read(&then, path.clone()).filter(|_| !is_closed_today);
         let past = format!(".snapshots/{snapshot}/{path}");

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use quorumfs_proto::fate::{Fate, Whereabouts};
 use quorumfs_proto::permissions::{READ, SEARCH};
 use quorumfs_proto::snapshot::{EMPTY_LIST_LINKS, Snapshot, SnapshotAction, SnapshotId, UnfinishedMount};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Query};
@@ -156,9 +157,54 @@ impl Snapshots {
         Ok(all)
     }
 
+    /// Returns the fate of `then`, an entry of `directory` in a snapshot, unless its `successor` shows that it
+    /// has neither moved nor been deleted.
+    #[quorumfs_macros::compiled_once]
+    pub async fn fate(
+        &self,
+        then: &Attributes,
+        directory: Option<InodeNumber>,
+        successor: Option<&Attributes>,
+    ) -> Result<Option<Box<Fate>>, FsError> {
+        let is_in_place = |today: &Attributes| match today.kind {
+            _ if today.inode != then.inode.in_present() => false,
+            FileKind::Directory => today.parent == then.parent.in_present(),
+            // A rename changes the ctime.
+            _ => today.ctime == then.ctime,
+        };
+        if successor.is_some_and(is_in_place) {
+            return Ok(None);
+        }
+        match self.metadata.ask(Query::fate(then.inode, directory)).await {
+            // The upgrade is incomplete. A leader of the previous release cannot decode the query.
+            Err(FsError::NotSupported | FsError::InvalidArgument) => Ok(None),
+            fate => fate,
+        }
+    }
+
+    /// Whether `fate` leaves the user `uid` the `wanted` permissions on earlier versions.
+    fn is_admitted_by(
+        &self,
+        fate: &Fate,
+        wanted: u16,
+        uid: Option<u32>,
+        is_in_group: &impl Fn(u32) -> bool,
+    ) -> bool {
+        if fate.is_owned_by(uid) {
+            return true;
+        }
+        let root = self.mount.options.root.in_present();
+        let all = fate.directories();
+        let top = all.iter().position(|above| above.attributes.inode == root);
+        let mut passed = all.iter().take(top.map_or(all.len(), |top| top + 1));
+        fate.whereabouts != Whereabouts::Lost
+            && fate.guard.permits(uid, is_in_group, wanted)
+            && passed.all(|above| above.permits(uid, is_in_group, SEARCH))
+    }
+
     /// Fails with [`FsError::AccessDenied`] unless today's permissions also let the user `uid` open an inode
-    /// in a snapshot, so that a snapshot does not undo `chmod`. `path` leads to it from the directory `top`,
-    /// and has the inode of each name.
+    /// in a snapshot, so that a snapshot undoes neither `chmod` nor a move. `path` leads to it from the
+    /// directory `top`, and has the inode of each name.
     pub async fn require_open_today(
         &self,
         top: InodeNumber,
@@ -168,12 +214,21 @@ impl Snapshots {
         is_in_group: impl Fn(u32) -> bool + Sync,
     ) -> Result<(), FsError> {
         let mut directory = None;
+        let mut parent = None;
         let names = path.iter().map(|(name, inode)| (Some(name), *inode));
         let steps = Vec::from_iter([(None, top)].into_iter().chain(names));
         for (index, (name, inode)) in steps.into_iter().enumerate() {
             let successors = self.successor(inode, directory.zip(name)).await?;
             directory = successors.first().map(|today| today.inode);
             let then = self.metadata.attributes(inode).await?;
+            if let Some(parent) = parent.replace(inode)
+                && let Some(fate) = self.fate(&then, Some(parent), successors.first()).await?
+            {
+                let wanted = if index == path.len() { wanted } else { SEARCH };
+                if !self.is_admitted_by(&fate, wanted, uid, &is_in_group) {
+                    return Err(FsError::AccessDenied);
+                }
+            }
             let permissions = |of: &Attributes| (of.mode, of.uid, of.gid, of.xattr_count);
             for (position, today) in successors.iter().enumerate() {
                 let wanted = match position {

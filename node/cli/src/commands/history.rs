@@ -52,11 +52,13 @@ fn show_history(node: &Node, path: &str, past: &VersionsView) {
         let rows = past.versions.iter().rev().map(|version| {
             let VersionView { snapshot, entry, .. } = version;
             let now = if version.is_present { "  (current)" } else { "" };
+            let former = version.former_path.as_ref();
+            let former = former.map_or_default(|path| format!("  (as /{})", printable(path)));
             [
                 shown(&snapshot.time),
                 shown(&entry.mtime),
                 size_of_entry(entry),
-                snapshot.name.clone() + now,
+                format!("{}{now}{former}", snapshot.name),
             ]
         });
         let columns = [

@@ -11,9 +11,11 @@
 mod changes;
 mod check;
 mod decision;
+mod fate;
 mod past;
 mod reach;
 mod reads;
+mod renames;
 mod trees;
 mod xattr_cache;
 

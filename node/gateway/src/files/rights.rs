@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use quorumfs_proto::folder::Folder;
-use quorumfs_proto::permissions::{Owner, Reader, User};
-use quorumfs_proto::{Name, Timestamp};
+use quorumfs_proto::permissions::{Owner, Reader, User, permits};
+use quorumfs_proto::{Acl, Attributes, Name, Timestamp};
 
 /// The rights of a request.
 #[derive(Clone, Debug)]
@@ -78,6 +78,19 @@ pub enum Actor {
         /// The number of directories from the root on that need no permission.
         granted_depth: usize,
     },
+}
+
+impl Actor {
+    /// Whether the mode and the access `acl` of `inode` grant the `wanted` permissions.
+    pub(crate) fn may(&self, inode: &Attributes, acl: Option<&Acl>, wanted: u16) -> bool {
+        match self {
+            Actor::Unchecked => true,
+            Actor::User(user) => user.may(inode, acl, wanted),
+            Actor::Guests { like, .. } => {
+                (like.iter()).all(|(uid, gid)| permits(*uid, |group| Some(group) == *gid, inode, acl, wanted))
+            }
+        }
+    }
 }
 
 impl Rights {

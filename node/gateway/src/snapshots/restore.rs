@@ -55,7 +55,7 @@ pub(crate) async fn restore(
     let access = caller.access().await?.building();
     let present = fs_result(access.resolve(&path).await)?.ok();
     let depth = usize::from(request.depth.unwrap_or(0)).min(path.len());
-    let versions = access.versions(&path, depth).await?;
+    let versions = access.history(&path, depth).await?;
     let newest = present
         .iter()
         .chain(versions.iter().flat_map(|version| &version.found))

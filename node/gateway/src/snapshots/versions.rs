@@ -1,9 +1,11 @@
 //! `/versions/{path}`: the earlier versions of a path, and the entries that were deleted from a directory.
 
+use std::cmp::Reverse;
+
 use axum::Json;
 use axum::http::Uri;
 use quorumfs_api::snapshots::{VersionView, VersionsView};
-use quorumfs_proto::snapshot::Snapshot;
+use quorumfs_proto::snapshot::{Snapshot, Version};
 use quorumfs_proto::{Attributes, FileKind, Name};
 
 use super::deleted::{self, Deleted};
@@ -14,6 +16,24 @@ use crate::files::names_of;
 use crate::files::path::joined;
 use crate::files::walk::{Depth, WalkEntry};
 use crate::rest::list::file_entry;
+
+/// A version that exists, and the path of which it is one.
+struct Found<'a> {
+    version: &'a Version,
+    path: &'a [Name],
+    attributes: &'a Attributes,
+}
+
+impl<'a> Found<'a> {
+    fn of(version: &'a Version, path: &'a [Name]) -> Option<Found<'a>> {
+        let attributes = version.found.as_ref()?;
+        Some(Found {
+            version,
+            path,
+            attributes,
+        })
+    }
+}
 
 /// Serves `ListVersions`.
 pub(crate) async fn versions(caller: Caller, uri: Uri) -> Result<Json<VersionsView>, ApiError> {
@@ -32,13 +52,17 @@ pub(crate) async fn versions(caller: Caller, uri: Uri) -> Result<Json<VersionsVi
         snapshot: snapshot.into(),
         is_present: (present.as_ref()).is_some_and(|present| is_same_version(present, &entry.attributes)),
         entry: file_entry(&entry),
+        former_path: None,
     };
     let all = access.versions(&path, 0).await?;
-    let mut found: Vec<_> = all
+    let former = access.former_versions(&path, 0, &all).await?;
+    let own = all.iter().filter_map(|version| Found::of(version, &path));
+    let renamed = former
         .iter()
-        .filter_map(|version| Some((version, version.found.clone()?)))
-        .collect();
-    found.dedup_by(|(_, older), (_, newer)| is_same_version(older, newer));
+        .filter_map(|former| Found::of(&former.version, &former.path));
+    let mut found = Vec::from_iter(own.chain(renamed));
+    found.sort_by_key(|found| Reverse(found.version.snapshot.id));
+    found.dedup_by(|older, newer| is_same_version(older.attributes, newer.attributes));
     let lost = match &present {
         None if found.is_empty() => return Err(in_no_snapshot(&path)),
         Some(directory) if directory.kind == FileKind::Directory => {
@@ -46,9 +70,15 @@ pub(crate) async fn versions(caller: Caller, uri: Uri) -> Result<Json<VersionsVi
         }
         _ => Deleted::default(),
     };
-    let versions = found.into_iter().map(|(version, attributes)| {
-        let path = joined(&version.path(&path));
-        view(&version.snapshot, WalkEntry { path, attributes })
+    let versions = found.into_iter().map(|found| {
+        let entry = WalkEntry {
+            path: joined(&found.version.path(found.path)),
+            attributes: found.attributes.clone(),
+        };
+        VersionView {
+            former_path: (found.path != &path[..]).then(|| display_names(found.path)),
+            ..view(&found.version.snapshot, entry)
+        }
     });
     Ok(Json(VersionsView {
         exists: present.is_some(),

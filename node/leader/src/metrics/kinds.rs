@@ -154,7 +154,9 @@ impl OperationKind {
             | Operation::SetPublic { .. }
             | Operation::ChangeSetting(..)
             | Operation::SetDefersRewrites(_) => OperationKind::Setting,
-            Operation::Snapshot(_) | Operation::AdministerSnapshots(_) => OperationKind::Snapshot,
+            Operation::Snapshot(_) | Operation::AdministerSnapshots(_) | Operation::Withdraw(_) => {
+                OperationKind::Snapshot
+            }
             Operation::Deferred { .. }
             | Operation::DeferredWriteV1 { .. }
             | Operation::DeferredAccess { .. }
@@ -187,7 +189,7 @@ impl OperationKind {
             Query::Durability | Query::WriteBack | Query::DefersRewrites | Query::Settings => {
                 OperationKind::Setting
             }
-            Query::Past(_) => OperationKind::Versions,
+            Query::Past(_) | Query::Fate { .. } => OperationKind::Versions,
             Query::Space | Query::SpaceAdvice | Query::Quotas { .. } => OperationKind::Space,
             Query::Locks { .. } | Query::PathLocks { .. } | Query::FileUser(_) => OperationKind::GetLocks,
         }

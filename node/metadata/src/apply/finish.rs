@@ -10,6 +10,7 @@ use quorumfs_proto::{ChunkId, FileKind, Outcome, level};
 use crate::apply::transaction::{Loaded, LoadedState, Transaction};
 use crate::command::{Effects, InlineChunk};
 use crate::fault::{Failure, StorageFault};
+use crate::places::apply::track_places;
 use crate::quotas::apply::accounting::count_changes;
 use crate::quotas::apply::links::track_names;
 use crate::quotas::apply::unnamed::count_unnamed;
@@ -20,6 +21,7 @@ impl Transaction<'_> {
     /// Writes the rows that are still in memory. On success, sets the effects of the entry and returns the
     /// outcome.
     pub(crate) fn finish(&mut self) -> Result<Outcome, Failure> {
+        track_places(self)?;
         track_names(self)?;
         note_removed_scopes(self)?;
         count_changes(self)?;
@@ -47,6 +49,7 @@ impl Transaction<'_> {
                 }
                 LoadedState::Gone => {
                     self.writer.remove::<Inodes>(&inode);
+                    self.writer.note_freed(&loaded.record)?;
                     self.writer.end_exclusion(inode);
                     if self.writer.summary.feature_level < level::THEFT {
                         self.writer.end_publication(inode)?;

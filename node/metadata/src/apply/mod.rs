@@ -180,6 +180,7 @@ impl RowWriter {
                 free_file(self, *inode, *work_max)?;
             }
             LogBody::CountForQuotas { entries_max } => count_for_quotas(self, *entries_max)?,
+            LogBody::FillPlaces { entries_max } => self.fill_places(*entries_max)?,
             LogBody::WalkOmissions { work_max } => self.walk_omissions(*work_max)?,
             LogBody::FinishPurge { index, chunks } => self.finish_purge(*index, chunks)?,
             LogBody::NoteSilences { silences } => self.note_silences(silences),
@@ -253,6 +254,7 @@ impl RowWriter {
         if (reaches(level::IDENTITIES) || reaches(level::SUBTREES)) && self.has_quotas() {
             self.begin_recount(InodeNumber::ROOT);
         }
+        self.begin_places();
         if before < level::AUDITS && level >= level::AUDITS {
             self.initialize_root_times()?;
         }

@@ -10,6 +10,7 @@ use quorumfs_proto::{AclKind, FsError, Operation, OperationResult, Outcome, Time
 use super::transaction::Transaction;
 use super::writer::RowWriter;
 use crate::content::apply::{allocate, append, copy_range, replace_content, write};
+use crate::fates::apply::withdraw;
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{CALL_FREED_EXTENTS_MAX, COMMAND_FREED_EXTENTS_MAX, level};
 use crate::locks::files::{change_locks, reclaim_locks, reclaim_shared_locks};
@@ -219,6 +220,7 @@ fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<Opera
             transaction.writer.change_snapshots(action)
         }
         Operation::AdministerSnapshots(action) => transaction.writer.change_snapshots(action),
+        Operation::Withdraw(withdrawals) => withdraw(transaction, withdrawals),
         Operation::SortNames(directory) => transaction.writer.sort_names(*directory),
         Operation::ChangeSetting(setting, value) => {
             transaction.writer.change_setting(*setting, *value);

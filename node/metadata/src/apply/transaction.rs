@@ -23,7 +23,7 @@ use crate::fault::{Failure, StorageFault};
 use crate::limits::level;
 use crate::quotas::charges::{Charges, Counted, InodeCharge};
 use crate::sessions::deferral::Deferral;
-use crate::tables::{Chunks, ExtentRecord, InodeRecord, Inodes};
+use crate::tables::{Chunks, ExtentRecord, InodeRecord, Inodes, PlaceChange};
 use crate::tokens::scope_index::Confinement;
 use crate::tokens::tables::DeadChunks;
 
@@ -39,6 +39,8 @@ pub(crate) struct Transaction<'w> {
     pub(crate) inodes: BTreeMap<InodeNumber, Loaded>,
     /// The names written so far, by directory.
     pub(super) names: BTreeMap<InodeNumber, Vec<Name>>,
+    /// The entries that were added and removed so far, in order.
+    pub(crate) place_changes: Vec<PlaceChange>,
     /// The snapshot from which the command restores. A restore may bring back a hard link across a boundary.
     pub(super) restore_source: Option<SnapshotId>,
     /// For each chunk, the change of the number of extents that refer to it.
@@ -71,6 +73,7 @@ impl<'w> Transaction<'w> {
             confinement: None,
             inodes: BTreeMap::new(),
             names: BTreeMap::new(),
+            place_changes: Vec::new(),
             restore_source: None,
             references: BTreeMap::new(),
             reserved_change: 0,

@@ -467,6 +467,9 @@ fn source(transaction: &mut Transaction, from: Target) -> Result<InodeRecord, Fa
     if is_outside(transaction, past)? {
         return Err(FsError::Stale.into());
     }
+    if let Some(confinement) = transaction.confinement() {
+        transaction.writer.require_unwithdrawn(&confinement, past)?;
+    }
     let record = transaction.writer.shown_inode(past)?;
     match record.attributes.kind {
         FileKind::File => Ok(record),

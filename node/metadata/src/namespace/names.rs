@@ -12,7 +12,7 @@ use quorumfs_proto::{ChunkId, FileKind, InodeNumber, Name};
 
 use crate::fault::StorageFault;
 use crate::store::overlay::{KeyRange, parse_key};
-use crate::tables::{DirentKey, Dirents, ExtentRecord, Extents, Inodes, Table, decode};
+use crate::tables::{DirentKey, Dirents, ExtentRecord, Extents, InodePlace, Inodes, Table, decode};
 use crate::view::View;
 
 /// Maximum directory depth: the most components that a path of 4,096 bytes can have.
@@ -313,6 +313,7 @@ impl View {
         Ok(Some(path))
     }
 
+    /// Returns the parent and the name of a directory. Only one without a place costs a scan of its parent.
     pub(crate) fn name_of_directory(
         &self,
         snapshot: Option<&Snapshot>,
@@ -322,6 +323,9 @@ impl View {
         let Some(record) = self.get_at::<Inodes>(snapshot, &directory)? else {
             return Ok(None);
         };
+        if let Some(InodePlace::Directory { parent, name }) = record.place {
+            return Ok((record.attributes.links > 0 && budget.take()).then_some((parent, name)));
+        }
         let parent = record.attributes.parent;
         for row in self.scan_at::<Dirents>(snapshot, KeyRange::prefix(&parent))? {
             if !budget.take() {

@@ -6,6 +6,7 @@ pub(crate) mod locks;
 pub(crate) mod past;
 pub(crate) mod presence;
 pub(crate) mod pruning;
+mod renames;
 pub(crate) mod retained;
 pub(crate) mod retention;
 pub(crate) mod state;

@@ -30,7 +30,7 @@ use crate::tables::{
 use crate::view::View;
 
 /// Maximum number of ancestors visited. A path of PATH_MAX bytes has far fewer components.
-const ANCESTORS_MAX: usize = 16_384;
+pub(crate) const ANCESTORS_MAX: usize = 16_384;
 
 /// Inodes, each with the snapshots in which it was found.
 pub(crate) type Occurrences = BTreeMap<InodeNumber, SnapshotSet>;

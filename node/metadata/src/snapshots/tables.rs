@@ -5,7 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotId};
 
-use crate::tables::{Key, KeyBytes, RowKey, SnapshotLock, Table, rows};
+use crate::store::overlay::KeyRange;
+use crate::tables::{Key, KeyBytes, RowKey, Rows, SnapshotLock, Table, rows};
 
 impl Table {
     /// Whether snapshots preserve this table, in which case its keys start with an inode number. Bookkeeping
@@ -41,6 +42,11 @@ impl HistoryKey {
     /// sort like their rows.
     pub(crate) fn beginning(table: Table, row: &[u8]) -> Vec<u8> {
         [&[table.number()], row, &[0]].concat()
+    }
+
+    /// Returns the range of all history entries of the row with `key`.
+    pub(crate) fn all_of<R: Rows>(key: &R::Key) -> KeyRange {
+        KeyRange::prefix(&HistoryKey::beginning(R::TABLE, &R::key(key)))
     }
 }
 

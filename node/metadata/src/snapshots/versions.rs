@@ -34,6 +34,9 @@ impl View {
             PastQuery::Versions { path, depth_min } => {
                 Reply::Versions(self.versions(path, usize::from(*depth_min))?)
             }
+            PastQuery::Renamed { path, depth_min } => {
+                Reply::Renamed(self.former_versions(path, usize::from(*depth_min))?)
+            }
             PastQuery::Deleted(directory) => Reply::Deleted(self.deleted(*directory)?),
         })
     }
@@ -57,7 +60,7 @@ impl View {
 
     /// Looks up `path` in every snapshot. Where the same path did not exist, an ancestor may have been
     /// renamed since, so the rest of the path is resolved from that ancestor's inode.
-    fn versions(&self, path: &[Name], depth_min: usize) -> Result<Vec<Version>, Failure> {
+    pub(super) fn versions(&self, path: &[Name], depth_min: usize) -> Result<Vec<Version>, Failure> {
         let above = self.directories_on(path, depth_min)?;
         let version = |snapshot: &Snapshot| {
             let mut version = Version {

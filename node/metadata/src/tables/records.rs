@@ -10,6 +10,8 @@ use quorumfs_proto::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::places::InodePlace;
+
 /// The number of nodes that hold each chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replicas {
@@ -71,6 +73,24 @@ pub(crate) struct InodeRecord {
     pub(crate) exclusion: Option<OmissionKey>,
     /// The last content version that did more than extend the file; 0 if none has since level 42.
     pub(crate) overwritten: u64,
+    /// Where one of its names is, or its last one was. `None` if it never had one, and until an older inode
+    /// has been filled in.
+    pub(crate) place: Option<InodePlace>,
+}
+
+/// The permissions and the directory with which an inode was deleted; see [`crate::fates`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LastState {
+    pub(crate) kind: FileKind,
+    pub(crate) mode: u16,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    /// The encoded access ACL.
+    pub(crate) acl: Option<Bytes>,
+    /// `None` for a file without a place.
+    pub(crate) directory: Option<InodeNumber>,
+    /// The copy to which the inode was withdrawn. The other fields then describe that copy when it was new.
+    pub(crate) copy: Option<InodeNumber>,
 }
 
 /// A truncation whose extents have not been freed yet: those at or above `from` and older than `version` are
@@ -99,6 +119,15 @@ impl InodeRecord {
             removal_cursor: None,
             exclusion: None,
             overwritten: 0,
+            place: None,
+        }
+    }
+
+    /// Returns the directory that has one of its names, or had the last.
+    pub(crate) fn directory(&self) -> Option<InodeNumber> {
+        match self.place {
+            Some(InodePlace::File { directory, .. }) => Some(directory),
+            _ => (self.attributes.kind == FileKind::Directory).then_some(self.attributes.parent),
         }
     }
 

@@ -70,7 +70,7 @@ single_layout! {
     crate::identities::Identities, crate::identities::Credentials, crate::identities::Provenance,
     Vec<crate::lineage::TermStart>,
     Vec<crate::machines::Use>, crate::machines::Fence,
-    crate::snapshots::retention::RetentionRecord,
+    crate::snapshots::retention::RetentionRecord, super::records::LastState,
     quorumfs_proto::layout::LayoutTable, crate::people::People, quorumfs_proto::Timestamp,
     quorumfs_proto::scope::Owner, quorumfs_proto::Sha256,
     super::sorted_names::SortedEntry, (InodeNumber, Vec<u8>),
@@ -109,7 +109,8 @@ struct AttributeFields {
     parent: InodeNumber,
 }
 
-/// Layout 4 has the fields of [`InodeRecord`] in order, and is written for files that were overwritten.
+/// Layout 5 has the fields of [`InodeRecord`] in order, and is written for inodes with a place. Layout 4
+/// lacks that, and is written for files that were overwritten.
 /// Layout 3 lacks that version. Layout 2 also lacks the exclusion, and is written for inodes without one.
 /// Layout 1 has only the first three fields, and reuses them: a directory stores its
 /// quota directory as the trim cursor and its removal cursor as a cut, and other inodes store their quota
@@ -120,6 +121,9 @@ impl Record for InodeRecord {
         if feature_level >= level::RECORDS {
             let added = (self.quota_directory, self.removal_cursor);
             let fields = (attributes, &self.cuts, self.trim_cursor, added);
+            if let Some(place) = &self.place {
+                return encode_checked_as(5, &(fields, self.exclusion, self.overwritten, place));
+            }
             match self.exclusion {
                 mark if self.overwritten > 0 => encode_checked_as(4, &(fields, mark, self.overwritten)),
                 Some(mark) => encode_checked_as(3, &(fields, mark)),
@@ -149,11 +153,12 @@ impl Record for InodeRecord {
                 }
                 Ok(record)
             }
-            2..=4 => {
-                let (fields, exclusion, overwritten) = match version {
-                    2 => (decode_fields(fields)?, None, 0),
-                    3 => decode_fields(fields).map(|(fields, mark)| (fields, Some(mark), 0))?,
-                    _ => decode_fields(fields)?,
+            2..=5 => {
+                let ((fields, exclusion, overwritten), place) = match version {
+                    2 => ((decode_fields(fields)?, None, 0), None),
+                    3 => decode_fields(fields).map(|(fields, mark)| ((fields, Some(mark), 0), None))?,
+                    4 => (decode_fields(fields)?, None),
+                    _ => decode_fields(fields).map(|(others, place)| (others, Some(place)))?,
                 };
                 let (StoredAttributes(attributes), cuts, trim_cursor, (quota_directory, removal_cursor)) =
                     fields;
@@ -165,6 +170,7 @@ impl Record for InodeRecord {
                     removal_cursor,
                     exclusion,
                     overwritten,
+                    place,
                 })
             }
             found => Err(DecodeError::UnknownVersion { found }),

@@ -70,10 +70,10 @@ fn assert_layout<R: Record + Debug + PartialEq>(record: &R, level: u32, parts: &
     assert_eq!(&decode::<R>(&row).unwrap(), record);
     row[1] ^= 1;
     assert_matches!(decode::<R>(&row), Err(DecodeError::Checksum { .. }));
-    let future = codec::encode_checked_as(5, &());
+    let future = codec::encode_checked_as(6, &());
     assert_eq!(
         decode::<R>(&future),
-        Err(DecodeError::UnknownVersion { found: 5 })
+        Err(DecodeError::UnknownVersion { found: 6 })
     );
 }
 
@@ -106,6 +106,19 @@ fn inode_rows_keep_their_released_bytes() {
         &[&[4], &bytes, &[1, 30, 31, 32, 33, 0, 0, 17]],
     );
 
+    let placed = InodeRecord {
+        place: Some(InodePlace::File {
+            directory: InodeNumber(20),
+            cookie: 21,
+        }),
+        ..overwritten
+    };
+    assert_layout(
+        &placed,
+        level::PLACES,
+        &[&[5], &bytes, &[1, 30, 31, 32, 33, 0, 0, 17, 0, 20, 21]],
+    );
+
     let (attributes, bytes) = sample(FileKind::Directory, 20);
     let directory = InodeRecord {
         quota_directory: InodeNumber(33),
@@ -124,6 +137,19 @@ fn inode_rows_keep_their_released_bytes() {
         ..directory
     };
     assert_layout(&marked, level::SPACE, &[&[3], &bytes, &[0, 0, 33, 1, 34, 35, 36]]);
+
+    let placed = InodeRecord {
+        place: Some(InodePlace::Directory {
+            parent: InodeNumber(20),
+            name: name("d"),
+        }),
+        ..marked
+    };
+    assert_layout(
+        &placed,
+        level::PLACES,
+        &[&[5], &bytes, &[0, 0, 33, 1, 34, 1, 35, 36, 0, 1, 20, 1, b'd']],
+    );
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod lasting;
 mod links;
 mod resources;
+mod withdrawn;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,26 +9,32 @@ use quorumfs_proto::{FileKind, InodeNumber, Name};
 
 use crate::fault::{Failure, StorageFault};
 use crate::namespace::names::Budget;
-use crate::snapshots::presence::ancestors;
-use crate::tables::Inodes;
+use crate::snapshots::presence::{ANCESTORS_MAX, ancestors};
+use crate::tables::{InodePlace, InodeRecord, Inodes};
 use crate::view::View;
 
 impl View {
-    /// Returns the current path of a directory, or `None` if it was deleted. Each name that is not among
-    /// `earlier` costs a scan of its parent.
+    /// Returns the current path of a directory, or `None` if it was deleted. That takes one read for each
+    /// name. Until the places have been filled in after an upgrade, a name that is not among `earlier` may
+    /// cost a scan of its parent.
     pub fn directory_path(
         &self,
         directory: InodeNumber,
         earlier: &[Name],
     ) -> Result<Option<Vec<Name>>, StorageFault> {
-        let Some(above) = ancestors(directory, |inode| self.get::<Inodes>(&inode))? else {
-            return Ok(None);
-        };
         let mut path = Vec::new();
         let mut at = directory;
         let mut earlier = earlier.iter().rev();
-        for parent in above {
-            if let Some(name) = earlier.next()
+        while at != InodeNumber::ROOT {
+            let is_linked = |record: &InodeRecord| record.attributes.links > 0 && path.len() < ANCESTORS_MAX;
+            let Some(record) = self.get::<Inodes>(&at)?.filter(is_linked) else {
+                return Ok(None);
+            };
+            let parent = record.attributes.parent;
+            let guess = earlier.next();
+            if let Some(InodePlace::Directory { name, .. }) = record.place {
+                path.push(name);
+            } else if let Some(name) = guess
                 && Failure::split(self.lookup(parent, name))?.is_ok_and(|found| found.inode == at)
             {
                 path.push(name.clone());

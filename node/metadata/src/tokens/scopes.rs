@@ -1,6 +1,6 @@
 //! Decides which inodes are inside the scope of a mount token, and answers the queries of confined mounts.
 //!
-//! Files have no parent pointer, but every inode records its innermost *boundary*: a directory with a quota
+//! So that no request walks up a path, every inode records its innermost *boundary*: a directory with a quota
 //! or a mount token. An inode is inside a scope if its chain of boundaries reaches the scope's root. In a
 //! snapshot, the chain is read from that snapshot's rows. A token for the root directory needs no boundary.
 //!
@@ -30,6 +30,14 @@ use crate::view::View;
 
 /// Maximum number of names that are read in search of a shared file.
 const SEARCHED_NAMES_MAX: usize = 10_000;
+
+/// Whether `query` reads more of its inode than the listing of its directory shows.
+fn shows_contents(query: &Query) -> bool {
+    !matches!(
+        query,
+        Query::Attributes { .. } | Query::Identify { .. } | Query::Locks { .. } | Query::Quotas { .. }
+    )
+}
 
 impl View {
     /// Whether the chain of boundaries that begins with `boundary` reaches `root`.
@@ -229,6 +237,7 @@ impl View {
         let confinement = self.summary.scopes.confinement(token)?;
         match Scope::inode_required_by(query)? {
             Some(inode) if !self.is_inside(&confinement, inode)? => Err(FsError::Stale.into()),
+            Some(inode) if shows_contents(query) => self.require_unwithdrawn(&confinement, inode),
             _ => Ok(()),
         }
     }
@@ -255,6 +264,9 @@ impl View {
             } => self
                 .list_inside(confinement, *inode, *after, *bytes_max, *detail)
                 .map(Reply::Entries),
+            Query::Fate { inode, directory } => {
+                self.fate_inside(confinement, *inode, *directory).map(Reply::Fate)
+            }
             Query::Quotas { inode } if !inode.is_past() => self
                 .quotas_inside(confinement.scope.root, *inode)
                 .map(Reply::Quotas),

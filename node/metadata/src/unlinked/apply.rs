@@ -37,6 +37,7 @@ use crate::apply::transaction::Transaction;
 use crate::apply::writer::{KeptFor, RowWriter};
 use crate::command::UnlinkedReply;
 use crate::content::apply::{free_extents, remove_extent};
+use crate::fates::apply::keep_last_acl;
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{RECLAIM_WORK_MAX, level};
 use crate::namespace::apply::entries::empty;
@@ -417,6 +418,8 @@ fn free_inode(transaction: &mut Transaction, inode: InodeNumber) -> Result<(), F
         .writer
         .collect_keys::<Xattrs>(range, transaction.extents_left as usize)?;
     let freed = xattrs.len() as u32;
+    let is_last_step = freed < transaction.extents_left;
+    keep_last_acl(transaction, inode, is_last_step)?;
     for key in xattrs {
         transaction.writer.remove::<Xattrs>(&key);
     }

@@ -341,6 +341,7 @@ pub fn forbidden(tree: Tree, source: SnapshotId) -> Vec<Operation> {
         }),
         Operation::SetDurability(Durability::Close),
         Operation::SortNames(tree.root),
+        Operation::Withdraw(Vec::new()),
         Operation::SetDefersRewrites(false),
         Operation::ChangeSetting(Setting::DeferXattrs, 0),
         Operation::RebindScopes(Vec::new()),
@@ -383,6 +384,10 @@ pub fn reads(tree: Tree) -> Vec<Query> {
         Query::ReadLink { inode: tree.link },
         Query::GetXattr { inode, name: note() },
         Query::ListXattrs { inode },
+        Query::Fate {
+            inode,
+            directory: Some(tree.root),
+        },
         extents(inode),
     ]
 }
@@ -413,6 +418,10 @@ pub fn forbidden_reads(tree: Tree) -> Vec<Query> {
         PastQuery::Omissions(None),
         PastQuery::Purge(path()),
         PastQuery::Details,
+        PastQuery::Renamed {
+            path: path(),
+            depth_min: 0,
+        },
     ];
     assert_complete(&past);
     let keys = || Box::new(KeyQuery::new(tree.root, Vec::new()));

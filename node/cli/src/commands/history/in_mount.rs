@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{DirEntryExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
@@ -17,6 +17,7 @@ use quorumfs_local::local_time::shown;
 use quorumfs_local::output::Column::{Left, Right};
 use quorumfs_local::output::{print, print_json, printable, say, say_aside, table};
 use quorumfs_proto::InodeNumber;
+use quorumfs_proto::snapshot::SnapshotId;
 use serde::Serialize;
 use serde_json::json;
 
@@ -133,9 +134,57 @@ impl Search {
                 }
             }
         }
+        if let Some(directory) = path.parent().filter(|above| above.starts_with(&mount.directory)) {
+            let list = directory.join(list_name);
+            self.follow_renames(path, &list, &mut found)
+                .or_cannot("search", &list)?;
+        }
         let mut found = Vec::from_iter(found.into_values().rev());
         found.dedup_by(|(_, older), (_, newer)| !older.is_dir() && is_unchanged(older, newer));
         Ok(found)
+    }
+
+    /// Adds the versions that the file at `path` has under other names in `list`, the snapshots of its
+    /// directory. Like the nodes, it stays with a name while that exists, and otherwise with the inode.
+    fn follow_renames(
+        &mut self,
+        path: &Path,
+        list: &Path,
+        found: &mut BTreeMap<SnapshotId, (PathBuf, Metadata)>,
+    ) -> io::Result<()> {
+        let file_of = |entry: &Metadata| (!entry.is_dir()).then(|| InodeNumber(entry.ino()).in_present());
+        let mut directories = BTreeMap::new();
+        for name in self.readable(names_in(list))?.unwrap_or_default() {
+            let directory = list.join(name);
+            if let Some(entry) = self.readable(directory.symlink_metadata())?
+                && let Some(snapshot) = InodeNumber(entry.ino()).snapshot()
+            {
+                directories.insert(snapshot, directory);
+            }
+        }
+        let mut file = if_there(path.symlink_metadata())?.as_ref().and_then(file_of);
+        let mut former_name: Option<OsString> = None;
+        for (snapshot, directory) in directories.into_iter().rev() {
+            if let Some((_, entry)) = found.get(&snapshot) {
+                (file, former_name) = (file_of(entry), None);
+                continue;
+            }
+            let Some(inode) = file else { continue };
+            let is_there = |name: &OsString| directory.join(name).symlink_metadata().is_ok();
+            if !former_name.as_ref().is_some_and(is_there) {
+                former_name = self.readable(name_of(inode, &directory))?.flatten();
+            }
+            // Without the name, this snapshot is older than the file, and so are the remaining ones.
+            file = None;
+            if let Some(version) = former_name.as_ref().map(|name| directory.join(name))
+                && let Some(entry) = self.readable(version.symlink_metadata())?
+                && !entry.is_dir()
+            {
+                file = file_of(&entry);
+                found.insert(snapshot, (version, entry));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the newest version of each name that is in one of the `versions` of `directory`, but is gone
@@ -184,6 +233,17 @@ fn names_in(directory: &Path) -> io::Result<BTreeSet<OsString>> {
     fs::read_dir(directory)?
         .map(|entry| Ok(entry?.file_name()))
         .collect()
+}
+
+/// Returns a name that the live `inode` has in `directory`, which is in a snapshot.
+fn name_of(inode: InodeNumber, directory: &Path) -> io::Result<Option<OsString>> {
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        if InodeNumber(entry.ino()).in_present() == inode {
+            return Ok(Some(entry.file_name()));
+        }
+    }
+    Ok(None)
 }
 
 fn is_unchanged(one: &Metadata, other: &Metadata) -> bool {

@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorumfs_proto::permissions::{WRITE, depends_on_acl, permits};
+use quorumfs_proto::permissions::{WRITE, depends_on_acl};
 use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, InodeNumber, Name, Query, XattrName};
 
 use super::past::SeenPast;
@@ -96,14 +96,7 @@ impl Access {
         if needs_acl && let Some(value) = self.access_acl(inode).await? {
             acl = Acl::decode(&value).map_err(CallError::Rejected)?;
         }
-        let acl = acl.as_ref();
-        Ok(match actor {
-            Actor::Unchecked => true,
-            Actor::User(user) => user.may(inode, acl, wanted),
-            Actor::Guests { like, .. } => {
-                (like.iter()).all(|(uid, gid)| permits(*uid, |group| Some(group) == *gid, inode, acl, wanted))
-            }
-        })
+        Ok(actor.may(inode, acl.as_ref(), wanted))
     }
 
     /// Fails with 403 unless [`Access::may`] holds.

@@ -187,6 +187,7 @@ impl<'a> Decision<'a> {
             | Operation::RebindScopes(_)
             | Operation::RebindPublicBuckets(_)
             | Operation::EndScope(_)
+            | Operation::Withdraw(_)
             | Operation::ChangeSetting(..)
             | Operation::SetDurability(_)
             | Operation::SetWriteBack { .. }

@@ -3,8 +3,8 @@
 //! The *successor* of an inode in a snapshot is the same inode in the present or, if that is deleted, the
 //! entry that now has its name.
 //!
-//! Invariants: an inode in a snapshot needs its own permissions and those of its successor. A snapshot shows
-//! only what was within the request's reach when it was taken.
+//! Invariants: an inode in a snapshot needs its own permissions and those of its successor, and must pass
+//! [`super::fate`]. A snapshot shows only what was within the request's reach when it was taken.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,6 +12,7 @@ use quorumfs_proto::permissions::{LIST, READ, SEARCH};
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name, Query};
 
+use super::fate::Verdict;
 use super::{Access, if_present};
 use crate::files::error::CallError;
 use crate::files::rights::Actor;
@@ -19,8 +20,10 @@ use crate::files::rights::Actor;
 /// What a request has learned about snapshots and their inodes.
 #[derive(Default)]
 pub(super) struct SeenPast {
-    /// The permissions that the successor of each inode denies, if there are any.
+    /// The permissions that the successor or the fate of each inode denies, if there are any.
     denied: HashMap<InodeNumber, u16>,
+    /// The inodes that are hidden, because they have been moved out of the request's reach.
+    pub(super) withdrawn: HashSet<InodeNumber>,
     /// For each deleted directory, the one that now has its name.
     replacements: HashMap<InodeNumber, InodeNumber>,
     horizon: KnownHorizon,
@@ -48,7 +51,7 @@ impl SeenPast {
 }
 
 impl Access {
-    /// Like [`Access::admit`], for an entry in `snapshot`. Notes what its successor denies.
+    /// Like [`Access::admit`], for an entry in `snapshot`. Notes what its successor and its fate deny.
     pub(super) async fn admit_past(
         &self,
         parent: InodeNumber,
@@ -64,18 +67,34 @@ impl Access {
             return Ok(());
         }
         let chain = self.successor_and_ancestors(parent, name, inode).await?;
-        let Some((successor, ancestors)) = chain.split_first() else {
-            return Ok(());
-        };
-        let denied = self.denied_by(successor, ancestors).await?;
-        let mut seen = self.seen.lock();
-        if denied != 0 {
-            seen.past.denied.insert(inode, denied);
+        let mut denied = 0;
+        if let Some((successor, ancestors)) = chain.split_first() {
+            denied = self.denied_by(successor, ancestors).await?;
+            if successor.kind == FileKind::Directory && successor.inode != inode.in_present() {
+                self.seen.lock().past.replacements.insert(inode, successor.inode);
+            }
         }
-        if successor.kind == FileKind::Directory && successor.inode != inode.in_present() {
-            seen.past.replacements.insert(inode, successor.inode);
+        if !parent.is_list() {
+            match self.verdict(parent, found, chain.first()).await? {
+                Verdict::Denies(more) => denied |= more,
+                // If the name is in use, hiding it would make a restore remove what has it now.
+                Verdict::Withdrawn if self.has_namesake(parent, name).await? => denied = LIST,
+                Verdict::Withdrawn => {
+                    self.seen.lock().past.withdrawn.insert(inode);
+                    return Err(CallError::Rejected(FsError::NotFound));
+                }
+            }
+        }
+        if denied != 0 {
+            self.seen.lock().past.denied.insert(inode, denied);
         }
         Ok(())
+    }
+
+    /// Whether `name`, which is in `parent` in a snapshot, exists today.
+    async fn has_namesake(&self, parent: InodeNumber, name: &Name) -> Result<bool, CallError> {
+        let directory = self.seen.lock().past.in_present(parent);
+        Ok(self.known_entry(directory, name).await?.is_some())
     }
 
     /// Returns the successor of `inode`, the entry `name` of `parent`, if it has one. A directory that has

@@ -58,6 +58,8 @@ impl Access {
             | Query::PathLocks { .. }
             | Query::Prefetch(_)
             | Query::FileUser(_)
+            | Query::Fate { .. }
+            | Query::Past(PastQuery::Renamed { .. })
             | Query::Past(PastQuery::Versions { .. } | PastQuery::Deleted(_) | PastQuery::Purge(_)) => {
                 if self.caller.rights.is_restricted() {
                     return Err(self.denial());
@@ -315,6 +317,7 @@ impl Access {
             let Some(found) = &entry.attributes else { continue };
             match self.admit(inode, &entry.name, found).await {
                 Ok(()) => page.entries.push(entry),
+                Err(CallError::Rejected(FsError::NotFound)) if self.is_withdrawn(found.inode) => {}
                 // A restore would take any other missing entry for a deleted one.
                 Err(CallError::Denied(_) | CallError::Rejected(FsError::NotFound | FsError::Stale))
                     if inode.is_list() || is_filtered => {}
@@ -501,6 +504,7 @@ impl Access {
                 deleted.total = deleted.entries.len() as u64;
             }
         }
+        self.drop_withdrawn(directory, &mut deleted).await?;
         Ok(deleted)
     }
 }

@@ -6,7 +6,7 @@
 //! - A token with a fixed owner stands for a person, whose restore keeps the permissions of every entry that
 //!   exists.
 //! - Both follow an entry to its *successor*: what has become of it under another name, at the source of a
-//!   restore to another path or, for a deleted directory, in the last snapshot that has it. A successor may
+//!   restore to another path or, for a deleted entry, at the time of its deletion. A successor may
 //!   rely on a closed parent, so the restored entry gets only the mode bits that both versions have.
 
 use std::collections::{HashMap, HashSet};
@@ -240,12 +240,11 @@ impl Protection {
         }
         successors.extend(self.namesake(directory, name, wanted).await?);
         match self.moved(wanted).await? {
-            None if is_directory
-                && successors
-                    .iter()
-                    .all(|found| found.attributes.kind != wanted.kind) =>
+            None if successors
+                .iter()
+                .all(|found| found.attributes.kind != wanted.kind) =>
             {
-                successors.extend(self.last_seen(wanted).await?);
+                successors.extend(self.as_deleted(&then).await?);
             }
             moved => successors.extend(moved),
         }
@@ -352,6 +351,27 @@ impl Protection {
             (None, Some(saved)) => self.read(inode.in_snapshot(saved)).await,
             (found, _) => Ok(found),
         }
+    }
+
+    /// Returns the deleted inode of `then` in its last known state, if that may be another.
+    async fn as_deleted(&self, then: &Guarded) -> Result<Option<Guarded>, CallError> {
+        let mut seen = None;
+        if then.attributes.kind == FileKind::Directory {
+            seen = self.last_seen(&then.attributes).await?;
+        }
+        if self.keeps_permissions()
+            && let Some(guard) = self.access.last_guard(&then.attributes).await?
+        {
+            let mut last = seen.as_ref().unwrap_or(then).clone();
+            last.attributes.uid = guard.attributes.uid;
+            last.attributes.gid = guard.attributes.gid;
+            last.attributes.mode = guard.attributes.mode;
+            last.guards.access_acl = guard.acl;
+            if seen.is_some() || last.permissions() != then.permissions() {
+                seen = Some(last);
+            }
+        }
+        Ok(seen)
     }
 
     /// Returns the deleted inode of `wanted` from the last snapshot that has it.

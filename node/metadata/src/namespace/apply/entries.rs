@@ -20,14 +20,22 @@ use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, OperationResult, leve
 use crate::apply::transaction::Transaction;
 use crate::fault::Failure;
 use crate::objects::tables::UploadBuckets;
+use crate::places::apply::note_place;
 use crate::quotas::apply::links::note_name;
 use crate::quotas::apply::recount::keep_in_recount;
 use crate::store::overlay::KeyRange;
 use crate::tables::{DirentKey, DirentRecord, Dirents, Unlinked};
 
-/// Writes or removes the row of a directory entry, and keeps [`UploadBuckets`] in step with it.
+/// Writes or removes the row of a directory entry, and keeps places and [`UploadBuckets`] in step with it.
 pub(crate) fn write_entry(transaction: &mut Transaction, key: &DirentKey, entry: Option<DirentRecord>) {
-    note_name(transaction, key, entry);
+    match entry.map_or_else(|| transaction.writer.get::<Dirents>(key), |added| Ok(Some(added))) {
+        Ok(Some(changed)) => {
+            note_name(transaction, key, changed);
+            note_place(transaction, key, changed, entry.is_some());
+        }
+        Ok(None) => {}
+        Err(fault) => transaction.writer.fault = Some(fault),
+    }
     match entry {
         Some(entry) => transaction.writer.put::<Dirents>(key, &entry),
         None => transaction.writer.remove::<Dirents>(key),

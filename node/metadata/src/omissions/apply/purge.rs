@@ -110,6 +110,7 @@ impl RowWriter {
             record.attributes.links -= 1;
             Some(record)
         })?;
+        self.forget_last_state(inode)?;
         if unlinked.is_directory {
             // The directory may already be queued for other snapshots, in which it had another name.
             let key = (WalkKind::Purge, inode);

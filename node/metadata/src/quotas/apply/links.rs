@@ -23,17 +23,10 @@ use crate::quotas::tables::ForeignNames;
 use crate::store::overlay::KeyRange;
 use crate::tables::{DirentKey, DirentRecord, Dirents, HiddenRow, Rows as _, Xattrs};
 
-/// Remembers a name that is about to be added or, without `added`, removed.
-pub(crate) fn note_name(transaction: &mut Transaction, key: &DirentKey, added: Option<DirentRecord>) {
-    if transaction.writer.summary.feature_level < level::IDENTITIES {
-        return;
-    }
-    match added.map_or_else(|| transaction.writer.get::<Dirents>(key), |entry| Ok(Some(entry))) {
-        Ok(Some(entry)) if entry.kind != FileKind::Directory => {
-            transaction.charges.file_names.push((entry.inode, key.clone()))
-        }
-        Ok(_) => {}
-        Err(fault) => transaction.writer.fault = Some(fault),
+/// Remembers a name that is about to be added or removed.
+pub(crate) fn note_name(transaction: &mut Transaction, key: &DirentKey, entry: DirentRecord) {
+    if transaction.writer.summary.feature_level >= level::IDENTITIES && entry.kind != FileKind::Directory {
+        transaction.charges.file_names.push((entry.inode, key.clone()));
     }
 }
 

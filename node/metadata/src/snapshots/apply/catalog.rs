@@ -23,7 +23,8 @@ use crate::snapshots::retention::{ClockReading, RetentionRecord, ScheduleState};
 use crate::snapshots::tables::{History, HistoryKey, SnapshotLocks, Snapshots};
 use crate::store::overlay::KeyRange;
 use crate::tables::{
-    Retention, SnapshotCounter, SnapshotLock, SnapshotSchedule, SnapshotSettingsRow, SnapshotState,
+    Retention, SnapshotCounter, SnapshotLock, SnapshotSchedule, SnapshotSettingsRow, SnapshotState, Table,
+    owner,
 };
 
 impl RowWriter {
@@ -238,6 +239,9 @@ pub(crate) fn prune_history(writer: &mut RowWriter, rows: &[Bytes]) -> Result<()
                 step.drop_reference(&extent);
                 released.push(extent.chunk);
             }
+        }
+        if let Some(inode) = owner(&history.row).filter(|_| history.table == Table::Inodes) {
+            step.writer.forget_last_state(inode)?;
         }
     }
     step.finish_step(Ok(()), "pruning the history")?;

@@ -1,0 +1,177 @@
+//! The last owner, mode, ACL and place of an inode outlive it for as long as a snapshot has it.
+
+use bytes::Bytes;
+use quorumfs_proto::command::*;
+use quorumfs_proto::fate::{Fate, Whereabouts, Withdrawal};
+use quorumfs_proto::*;
+
+use super::quotas::{directory, link, rename};
+use super::support::*;
+use crate::fates::tables::LastStates;
+use crate::store::overlay::KeyRange;
+
+const ROOT: InodeNumber = InodeNumber::ROOT;
+
+/// The directories `team` and `home`, and `team/file`.
+struct Office {
+    node: Node,
+    team: InodeNumber,
+    home: InodeNumber,
+    file: InodeNumber,
+}
+
+impl Office {
+    fn new() -> Office {
+        let mut node = Node::at_newest_level(1);
+        let [team, home] = ["team", "home"].map(|text| directory(&mut node, ROOT, text));
+        let file = node.entry(create(team, "file", NewKind::File));
+        Office {
+            node,
+            team,
+            home,
+            file,
+        }
+    }
+
+    fn run(&mut self, operation: Operation) {
+        self.node.operate(operation).unwrap();
+    }
+
+    fn delete(&mut self, parent: InodeNumber, text: &str) {
+        let (parent, name) = (Target::Inode(parent), name(text));
+        self.run(Operation::Remove { parent, name });
+        self.node.free_all();
+        check_invariants(&self.node.view());
+    }
+
+    fn fate(&self) -> Fate {
+        *self
+            .node
+            .view()
+            .fate(self.file, Some(self.team))
+            .unwrap()
+            .unwrap()
+    }
+
+    fn directories(&self) -> Vec<InodeNumber> {
+        let fate = self.fate();
+        Vec::from_iter(fate.directories().iter().map(|above| above.attributes.inode))
+    }
+
+    fn rows(&self) -> usize {
+        let keys = self
+            .node
+            .view()
+            .collect_keys::<LastStates>(KeyRange::ALL, usize::MAX);
+        keys.unwrap().len()
+    }
+
+    fn set_acl(&mut self, gid: u32) -> Bytes {
+        let value = Acl::for_team(None, gid).encode();
+        self.run(Operation::SetXattr {
+            inode: Target::Inode(self.file),
+            name: AclKind::Access.name(),
+            value: value.clone(),
+            mode: XattrMode::Set,
+        });
+        value
+    }
+}
+
+fn chmod(inode: InodeNumber, mode: u16) -> Operation {
+    let changes = AttributeChanges {
+        mode: Some(mode),
+        ..AttributeChanges::default()
+    };
+    set(inode, changes)
+}
+
+#[test]
+fn plain_deletion_needs_no_row() {
+    let mut office = Office::new();
+    let acl = office.set_acl(7);
+    office.node.snapshot("then");
+    office.delete(office.team, "file");
+    let fate = office.fate();
+    assert_eq!(
+        (fate.guard.acl, fate.whereabouts),
+        (Some(acl), Whereabouts::Unmoved)
+    );
+    assert_eq!(office.rows(), 0);
+}
+
+#[test]
+fn last_state_lasts_as_long_as_any_snapshot_of_the_file() {
+    let mut office = Office::new();
+    office.node.snapshot("open");
+    office.run(chmod(office.file, 0o600));
+    office.node.snapshot("closed");
+    office.delete(office.team, "file");
+    office.node.delete_snapshot("closed");
+    office.node.free_all();
+    assert_eq!(office.fate().guard.attributes.mode, 0o600);
+    office.node.delete_snapshot("open");
+    office.node.free_all();
+    assert_eq!(office.rows(), 0);
+}
+
+#[test]
+fn last_acl_counts() {
+    for is_removed in [false, true] {
+        let mut office = Office::new();
+        office.set_acl(7);
+        office.node.snapshot("then");
+        let last = Some(office.set_acl(8)).filter(|_| !is_removed);
+        if is_removed {
+            office.run(Operation::RemoveXattr {
+                inode: Target::Inode(office.file),
+                name: AclKind::Access.name(),
+            });
+        }
+        office.delete(office.team, "file");
+        assert_eq!(office.fate().guard.acl, last);
+    }
+}
+
+#[test]
+fn last_place_leads_through_a_removed_tree() {
+    let mut office = Office::new();
+    let (team, home) = (office.team, office.home);
+    office.node.snapshot("then");
+    office.run(link(office.file, (team, "second")));
+    office.run(rename((team, "file"), (home, "file")));
+    assert_eq!(office.fate().whereabouts, Whereabouts::Unmoved);
+    office.delete(team, "second");
+    assert_eq!(office.directories(), [home, ROOT]);
+    office.run(chmod(home, 0o700));
+    office.delete(ROOT, "home");
+    assert_eq!(office.directories(), [home, ROOT]);
+    assert_eq!(office.fate().directories()[0].attributes.mode, 0o700);
+}
+
+#[test]
+fn place_below_an_unknown_directory_is_lost() {
+    let mut office = Office::new();
+    office.node.snapshot("then");
+    let brief = directory(&mut office.node, office.home, "brief");
+    office.run(rename((office.team, "file"), (brief, "file")));
+    office.delete(office.home, "brief");
+    assert_eq!(office.fate().whereabouts, Whereabouts::Lost);
+}
+
+#[test]
+fn withdrawn_original_follows_its_copy() {
+    let mut office = Office::new();
+    let (team, home, original) = (office.team, office.home, office.file);
+    office.node.snapshot("then");
+    let copy = office.node.entry(create(home, "copy", NewKind::File));
+    office.run(Operation::Withdraw(vec![Withdrawal { original, copy }]));
+    assert_eq!(office.fate().whereabouts, Whereabouts::Unmoved);
+    office.delete(team, "file");
+    assert_eq!(office.directories(), [home, ROOT]);
+    office.run(rename((home, "copy"), (team, "back")));
+    assert_eq!(office.fate().whereabouts, Whereabouts::Unmoved);
+    // No snapshot has the copy, so its first place counts once it is gone.
+    office.delete(team, "back");
+    assert_eq!(office.directories(), [home, ROOT]);
+}
