@@ -17,6 +17,7 @@ mod append_order;
 mod cached_acls;
 mod convert;
 mod credentials;
+mod delegated_ids;
 mod dentries;
 mod full_disks;
 mod inode_map;

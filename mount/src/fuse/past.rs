@@ -7,6 +7,7 @@ use quorumfs_fs::Filesystem;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Name};
 
 use super::credentials::Credentials;
+use super::delegated_ids::is_delegated;
 
 /// A request to open an inode in a snapshot.
 pub struct Visit {
@@ -56,6 +57,8 @@ fn is_privileged(visitor: Credentials) -> bool {
 }
 
 fn require_person(fs: &Filesystem, visitor: Credentials) -> Result<(), FsError> {
-    let is_admitted = visitor.local_uid().is_none_or(|uid| fs.snapshots().admits(uid));
+    let is_admitted = visitor
+        .local_uid()
+        .is_none_or(|uid| fs.snapshots().admits(uid, is_delegated));
     is_admitted.ok_or(FsError::AccessDenied)
 }

@@ -69,10 +69,12 @@ impl Snapshots {
         self.metadata.ask(Query::resolve(from, path.to_vec())).await
     }
 
-    /// Whether the local user `uid` may enter `.snapshots`. System accounts may not, because a web server
-    /// would publish and run deleted files. An old NAS has people from 500 on.
-    pub fn admits(&self, uid: u32) -> bool {
-        self.mount.options.shows_snapshots_to_all || !matches!(uid, 1..500 | 900..1000 | 65534)
+    /// Whether the local user `uid` may enter `.snapshots`. System accounts and the IDs that are delegated to
+    /// containers may not, because a web server would publish and run deleted files. An old NAS has people
+    /// from 500 on.
+    pub fn admits(&self, uid: u32, is_delegated: fn(u32) -> bool) -> bool {
+        self.mount.options.shows_snapshots_to_all
+            || !(matches!(uid, 1..500 | 900..1000 | 65534) || is_delegated(uid))
     }
 
     /// Whether mkdir and rmdir in `directory` create and delete snapshots. Snapshots cover the whole cluster,
