@@ -10,7 +10,7 @@ import { UploadList, uploads } from './uploads.js';
 import { Guest } from './guest.js';
 import { ChoosePassword, Login, followLink } from './login.js';
 import { Link } from './widgets.js';
-import { call, isAboveFolders, learnWhatIsPermitted, permitted, whenLoginIsNeeded } from './node.js';
+import { call, explained, isAboveFolders, learnWhatIsPermitted, permitted, whenLoginIsNeeded } from './node.js';
 
 function App({ linkProblem }) {
   const [, setUrl] = useState(location.href);
@@ -26,7 +26,7 @@ function App({ linkProblem }) {
   const page = location.pathname.startsWith('/browse') ? Browser : query.has('snapshots') ? Snapshots : query.has('access') ? Access : Dashboard;
   const tab = (target, href, label) => html`<${Link} href=${href} aria-current=${page === target ? 'page' : null}>${label}</${Link}>`;
   const logOut = async () => {
-    await call('DELETE', '/login');
+    await call('DELETE', '/login').catch(error => alert(explained(error)));
     location.reload();
   };
   return html`

@@ -92,7 +92,8 @@ export function Restore({ entries: [entry], onChanged, onClose }) {
     const done = await post(`/restore/${url}`, { snapshot, depth, to });
     const skipped = done.excluded.length ? ` Skipped (excluded from snapshots): /${done.excluded.join(', /')}.` : '';
     const suspended = (done.public_buckets ?? []).filter(bucket => !bucket.served).map(bucket => ` The public bucket /${bucket.path} is not served; "quorumfs public list" shows why.`).join('');
-    onChanged(`${to ? beside : url ? name : 'The whole filesystem'} was restored as of ${time(done.snapshot.time)}: ${counted(done.entries, 'entry', 'entries')}, ${bytes(done.bytes)}.${skipped}${suspended}`);
+    const unlocked = (done.ended_locks ?? []).map(lock => ` The lock of ${lock.holder} on /${lock.path} has ended.`).join('');
+    onChanged(`${to ? beside : url ? name : 'The whole filesystem'} was restored as of ${time(done.snapshot.time)}: ${counted(done.entries, 'entry', 'entries')}, ${bytes(done.bytes)}.${skipped}${suspended}${unlocked}`);
   };
   if (exists === undefined && !problem) return null;
   return html`<${FormDialog} title=${`Restore ${name}?`} verb="Restore" danger=${!url} action=${restore} isWaiting=${entry.isFolder && !forecast} onClose=${onClose}>

@@ -168,6 +168,9 @@ pub const SESSION_FIELDS: u32 = FULL_DISKS;
 /// know how it was deleted (table 42, `Operation::Withdraw`, `Query::Fate`, `PastQuery::Renamed`). A mount
 /// token with a fixed owner copies no earlier version of another user's file that has left its scope.
 pub const PLACES: u32 = FULL_DISKS;
+/// A login can be ended (`LogBody::EndLogin`, and the `logouts` rows of `meta`), and a path lock ends with
+/// its user. A user's invitation covers several tokens, whose snapshots begin with the user's access.
+pub const LAPTOPS: u32 = FULL_DISKS;
 /// The level of the previous release. A cluster serves nothing below it, and refuses the nodes that lack it.
 pub const OLDEST: u32 = GROWING_FILES;
 /// The highest level that this version supports.

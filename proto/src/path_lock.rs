@@ -15,6 +15,25 @@ use crate::name::Name;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LockToken(pub [u8; 16]);
 
+impl LockToken {
+    /// The start of a token that states its user. Other tokens are random throughout.
+    const OF_USER: [u8; 4] = *b"user";
+
+    /// Returns the token of a lock that the user `uid` takes. Nodes choose all tokens, and the previous
+    /// release stores this one like any other.
+    pub fn of_user(uid: u32, random: u64) -> LockToken {
+        let mut bytes = (u128::from(uid) << 64 | u128::from(random)).to_be_bytes();
+        bytes[..4].copy_from_slice(&LockToken::OF_USER);
+        LockToken(bytes)
+    }
+
+    /// Reverses [`LockToken::of_user`].
+    pub fn user(self) -> Option<u32> {
+        let uid = self.0.strip_prefix(&LockToken::OF_USER)?.first_chunk()?;
+        Some(u32::from_be_bytes(*uid))
+    }
+}
+
 /// A lock on a path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathLock {

@@ -185,6 +185,7 @@ mod snapshots {
     mod omissions;
     mod protection;
     mod ransomware;
+    mod slow_deletion;
     mod undo;
     mod views;
 }

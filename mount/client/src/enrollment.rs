@@ -17,6 +17,7 @@ use quorumfs_wire::calls::describe;
 use quorumfs_wire::enrollment_client::EnrollmentClient;
 pub use quorumfs_wire::redeem_request::Key;
 use quorumfs_wire::{AuthorityRequest, RedeemReply, RedeemRequest};
+pub use quorumfs_wire::{InstalledMount, InvitedFolder, UserMounts};
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Status};
 
@@ -32,17 +33,39 @@ pub fn label_of(invitation: &Invitation) -> String {
     Sha256::of(&invitation.secret).to_string()[..8].to_owned()
 }
 
+/// Returns a secret for the tokens of `invitation`. After 96 random bits comes the label, by which a repeated
+/// `quorumfs join` recognizes a token without a record of its own.
+pub fn new_secret(invitation: &Invitation) -> String {
+    format!("{:024x}{}", rand::random::<u128>() >> 32, label_of(invitation))
+}
+
 /// Binds `invitation` to `key`, and returns the credentials. The caller must have saved the key's secret
 /// durably, because after an interruption no other key works.
 #[quorumfs_macros::compiled_once]
 pub async fn redeem(invitation: &Invitation, key: Key) -> anyhow::Result<RedeemReply> {
+    redeem_beside(invitation, key, Vec::new()).await
+}
+
+/// Like [`redeem`], on a user's machine that has the `installed` mounts.
+#[quorumfs_macros::compiled_once]
+pub async fn redeem_beside(
+    invitation: &Invitation,
+    key: Key,
+    installed: Vec<InstalledMount>,
+) -> anyhow::Result<RedeemReply> {
+    let request = RedeemRequest {
+        secret: Bytes::copy_from_slice(&invitation.secret),
+        key: Some(key),
+        installed,
+    };
     quorumfs_runtime::this_machine::identify();
     let retry = Retry::every(ROUND_PAUSE).within(PATIENCE);
     loop {
         let mut problems = Vec::new();
         let mut may_change = false;
         for address in &invitation.addresses {
-            let attempt = tokio::time::timeout(ATTEMPT_TIMEOUT, redeem_at(address, invitation, key.clone()));
+            let attempt =
+                tokio::time::timeout(ATTEMPT_TIMEOUT, redeem_at(address, invitation, request.clone()));
             let status = match attempt.await {
                 Ok(Ok(reply)) => return Ok(reply),
                 Ok(Err(status)) => status,
@@ -66,7 +89,11 @@ pub async fn redeem(invitation: &Invitation, key: Key) -> anyhow::Result<RedeemR
     }
 }
 
-async fn redeem_at(address: &str, invitation: &Invitation, key: Key) -> Result<RedeemReply, Status> {
+async fn redeem_at(
+    address: &str,
+    invitation: &Invitation,
+    request: RedeemRequest,
+) -> Result<RedeemReply, Status> {
     let offered = client(address, Server::Unverified)?
         .authority(AuthorityRequest {})
         .await;
@@ -76,10 +103,7 @@ async fn redeem_at(address: &str, invitation: &Invitation, key: Key) -> Result<R
         .ok_or_else(|| Status::failed_precondition(
             "it does not have the invitation's CA, so it belongs to another cluster or the CA was replaced; get a new invitation",
         ))?;
-    let mut request = tonic::Request::new(RedeemRequest {
-        secret: Bytes::copy_from_slice(&invitation.secret),
-        key: Some(key),
-    });
+    let mut request = tonic::Request::new(request);
     crate::machine::name_machine(&mut request);
     Ok(client(address, Server::VerifiedBy(authority))?
         .redeem(request)

@@ -173,12 +173,10 @@ impl Contents {
             invitation.host.is_none(),
             "this invitation is for a node; get another from `quorumfs invite NAME --mount`"
         );
-        // After 96 random bits comes the label, by which a repeated `quorumfs join` recognizes the token
-        // without a record of its own.
         let secret = if saved.len() == 32 && saved.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             saved.to_owned()
         } else {
-            format!("{:024x}{}", rand::random::<u128>() >> 32, label_of(&invitation))
+            enrollment::new_secret(&invitation)
         };
         Ok(Contents::Invited { invitation, secret })
     }

@@ -84,6 +84,7 @@ impl LogCommand {
             | LogBody::NoteMachine { .. }
             | LogBody::FenceMachine { .. }
             | LogBody::SetContactKey { .. }
+            | LogBody::EndLogin { .. }
             | LogBody::SetWebhook(_)
             | LogBody::ChangeBackupJob { .. }
             | LogBody::SetTokenWithOwner { .. }
@@ -542,6 +543,14 @@ pub enum LogBody {
         /// Maximum number of directory entries that this step examines.
         entries_max: u32,
     },
+    /// Ends a login, unless its account is gone. From [`level::LAPTOPS`] on.
+    #[display("end a login of {:016x}", account.0)]
+    EndLogin {
+        /// The account of its user.
+        account: TokenId,
+        /// Its expiry as a Unix time, which tells it from the other logins.
+        expires_s: u32,
+    },
 }
 
 impl LogBody {
@@ -553,6 +562,7 @@ impl LogBody {
             LogBody::CreateCredential { .. } => level::CREDENTIALS,
             LogBody::OpenClientSession { .. } => level::SESSION_FIELDS,
             LogBody::FillPlaces { .. } => level::PLACES,
+            LogBody::EndLogin { .. } => level::LAPTOPS,
             LogBody::Call(_)
             | LogBody::OpenSession { .. }
             | LogBody::EndSession { .. }

@@ -92,6 +92,7 @@ pub use tables::{ChunkRecord, Position, Replicas, SessionRecord};
 pub use tokens::credential::{Credential, TokenReach};
 pub use tokens::layouts::Token;
 pub use tokens::links::Link;
+pub use tokens::logins::EndedLogins;
 pub use tokens::{ClusterKey, MountToken, TokenId, TokenScope};
 pub use unlinked::queries::{Freeing, UnlinkedPage};
 pub use view::View;

@@ -323,7 +323,8 @@ impl View {
         let below = KeyRange::prefix(&path.to_vec());
         rows.extend(self.collect::<PathLocks>(below, usize::MAX)?);
         let mut living = Vec::new();
-        for (path, locks) in rows {
+        for (path, mut locks) in rows {
+            locks.retain(|lock| !self.has_lost_user(lock));
             if !locks.is_empty() && Failure::split(self.resolve(InodeNumber::ROOT, &path))?.is_ok() {
                 living.extend(locks.into_iter().map(|lock| LockedPath {
                     path: path.clone(),

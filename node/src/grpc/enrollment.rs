@@ -4,6 +4,8 @@
 //! Invariants: an invitation is used up only by a request that can be served, and each client address gets
 //! few attempts.
 
+mod laptop;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,6 +27,7 @@ use quorumfs_wire::redeem_request::Key;
 use quorumfs_wire::{AuthorityReply, AuthorityRequest, RedeemReply, RedeemRequest};
 use tonic::{Request, Response, Status};
 
+use self::laptop::Plan;
 use super::Rpc;
 use quorumfs_node_shared::identities::rules::{self, IdentityError};
 use quorumfs_node_shared::identities::{certificates, store};
@@ -118,15 +121,34 @@ impl Enrollment for EnrollmentService {
                 IdentityError::Refused(_, reason) => Status::unauthenticated(reason),
                 other => Status::unavailable(other.to_string()),
             })?;
-        let reply = reply.into_inner();
+        let mut reply = reply.into_inner();
+        let id = TokenId(reply.token_id);
+        let mut held = Vec::new();
+        if let Some(Key::PublicKey(key)) = &request.get_ref().key {
+            held.push(CredentialId::key(&fingerprint(key)));
+        } else {
+            let plan = Plan::of(
+                &context.view(),
+                id,
+                &request.get_ref().installed,
+                context.stamps.now(),
+            );
+            match plan.map_err(|fault| Status::unavailable(fault.to_string()))? {
+                Some(plan) => {
+                    plan.revoke_spare(context).await;
+                    let folders = plan.mounts.folders.iter();
+                    held.extend(folders.map(|folder| CredentialId::Token(TokenId(folder.token_id))));
+                    reply.user_mounts = Some(plan.mounts);
+                }
+                None => held.push(CredentialId::Token(id)),
+            }
+        }
         if let Some(machine) = machine_of(&request) {
-            let held = match &request.get_ref().key {
-                Some(Key::PublicKey(key)) => CredentialId::key(&fingerprint(key)),
-                _ => CredentialId::Token(TokenId(reply.token_id)),
-            };
-            // The machine may not use its credential before it is stolen.
-            if sightings::record(context, held, &machine).await.is_err() {
-                self.node.sightings().note(held, machine);
+            // The machine may not use its credentials before it is stolen.
+            for held in held {
+                if sightings::record(context, held, &machine).await.is_err() {
+                    self.node.sightings().note(held, machine.clone());
+                }
             }
         }
         tracing::info!(

@@ -199,6 +199,7 @@ pub async fn serve_http(
         s3: config.s3.as_ref().map(|s3| format!("{scheme}://{}", s3.address)),
     };
     let s3_url = urls.s3.clone();
+    let for_locks = for_restores.clone();
     let state = RestState {
         client: client.clone(),
         // Cannot fail: the status has only numbers, names and lists.
@@ -212,6 +213,7 @@ pub async fn serve_http(
             let node = for_restores.clone();
             Box::pin(async move { current_public_buckets(&node).await })
         }),
+        user_name: Arc::new(move |uid| for_locks.parts()?.context.view().user_name(uid)),
         request_timeout: Duration::from_millis(config.request_timeout_ms),
         timeouts: limits.timeouts,
     };

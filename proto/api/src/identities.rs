@@ -49,8 +49,11 @@ pub struct InvitationView {
     pub state: String,
     /// The slot of a node.
     pub slot: Option<u16>,
-    /// The token of a mount or a worker.
+    /// The token of a mount or a worker, or the first of a user's tokens.
     pub token: Option<TokenView>,
+    /// The directories of all its tokens.
+    #[serde(default)]
+    pub directories: Vec<String>,
     /// The creation time (RFC 3339).
     pub created: String,
     /// The expiry time (RFC 3339).

@@ -226,6 +226,15 @@ pub struct RestoreRequest {
     pub dry_run: bool,
 }
 
+/// A WebDAV lock that a restore overrides.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct EndedLock {
+    /// The locked file or directory.
+    pub path: String,
+    /// The user who has taken the lock, or else the client's description of itself.
+    pub holder: String,
+}
+
 /// The result of a restore.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct Restored {
@@ -247,6 +256,9 @@ pub struct Restored {
     /// they are unknown, and with `dry_run`.
     #[schema(required)]
     pub public_buckets: Option<Vec<crate::files::StatusPublicBucket>>,
+    /// The WebDAV locks that an administrator's restore has ended, or would end.
+    #[serde(default)]
+    pub ended_locks: Vec<EndedLock>,
     /// Only with `dry_run`: the first 1000 changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub changes: Option<Vec<RestoreChange>>,

@@ -104,18 +104,33 @@ impl Invitation {
     }
 }
 
-/// The invitation of a user's machine. It stands for one invitation to mount each of the user's folders.
+/// The invitation of a user's machine, which learns the user's folders when it redeems it.
+///
+/// One that 0.6.0 has created names them instead, and stands for a separate invitation for each.
 #[derive(Debug)]
 pub struct UserInvitation {
-    /// What these have in common. Its secret yields theirs.
+    /// The invitation. In the form of 0.6.0, its secret yields those of the parts.
     pub common: Invitation,
-    /// The names of the folders, which are those of the user and the groups.
+    /// Empty, except in the form of 0.6.0: the names of the user and the groups.
     pub folders: Vec<String>,
 }
 
 impl UserInvitation {
-    /// The start of its text, which is otherwise that of an [`Invitation`] with the names as its host.
-    pub const PREFIX: &str = "qfsuser1.";
+    /// The start of its text, which is otherwise that of an [`Invitation`].
+    pub const PREFIX: &str = "qfsuser2.";
+    /// The start of the form of 0.6.0, which has the names in place of the host.
+    pub const PARTS_PREFIX: &str = "qfsuser1.";
+
+    /// Returns the invitation that is redeemed as `common`.
+    pub fn whole(common: Invitation) -> UserInvitation {
+        let folders = Vec::new();
+        UserInvitation { common, folders }
+    }
+
+    /// Whether `text` begins like either form.
+    pub fn begins(text: &str) -> bool {
+        text.starts_with(Self::PREFIX) || text.starts_with(Self::PARTS_PREFIX)
+    }
 
     /// Returns the invitation for one of the folders.
     pub fn of_folder(&self, name: &str) -> Invitation {
@@ -134,12 +149,21 @@ impl UserInvitation {
             ..self.common.clone()
         }
         .encode();
-        text.replacen(Invitation::PREFIX, Self::PREFIX, 1)
+        let prefix = if self.folders.is_empty() {
+            Self::PREFIX
+        } else {
+            Self::PARTS_PREFIX
+        };
+        text.replacen(Invitation::PREFIX, prefix, 1)
     }
 
-    /// Parses what follows [`UserInvitation::PREFIX`].
-    pub fn parse(encoded: &str) -> Option<UserInvitation> {
-        let mut common = Invitation::parse(encoded, false)?;
+    /// Parses either form.
+    pub fn parse(text: &str) -> Option<UserInvitation> {
+        if let Some(encoded) = text.strip_prefix(Self::PREFIX) {
+            let common = Invitation::parse(encoded, false).filter(|common| common.host.is_none());
+            return common.map(UserInvitation::whole);
+        }
+        let mut common = Invitation::parse(text.strip_prefix(Self::PARTS_PREFIX)?, false)?;
         let folders = Vec::from_iter(common.host.take()?.split(',').map(String::from));
         // The names become those of local directories.
         let is_safe = folders
@@ -170,6 +194,19 @@ mod tests {
         let mut text = format!("> {}\n", sample(3).encode());
         text.insert_str(70, "\r\n> > ");
         assert_eq!(Invitation::decode(&text).unwrap(), sample(3));
+    }
+
+    #[test]
+    fn both_forms_of_a_users_invitation_are_read() {
+        for folders in [Vec::new(), vec!["anna".to_string(), "office".to_string()]] {
+            let common = Invitation {
+                host: None,
+                ..sample(2)
+            };
+            let sent = UserInvitation { common, folders };
+            let read = UserInvitation::parse(&sent.encode()).unwrap();
+            assert_eq!((read.common, read.folders), (sent.common, sent.folders));
+        }
     }
 
     #[test]

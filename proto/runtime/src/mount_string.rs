@@ -46,9 +46,9 @@ impl MountString {
 
     /// Whether a command's argument is a mount string or an invitation, which no message may repeat.
     pub fn is_secret(word: &str) -> bool {
-        [MountString::PREFIX, Invitation::PREFIX, UserInvitation::PREFIX]
-            .iter()
-            .any(|prefix| word.starts_with(prefix))
+        word.starts_with(MountString::PREFIX)
+            || word.starts_with(Invitation::PREFIX)
+            || UserInvitation::begins(word)
     }
 
     /// Returns the string, which is a secret.
@@ -67,7 +67,7 @@ impl MountString {
         match text.strip_prefix(MountString::PREFIX) {
             Some(encoded) => MountString::parse(encoded)
                 .context("the mount string is incomplete or corrupt; copy all of it again"),
-            None if text.starts_with(UserInvitation::PREFIX) => {
+            None if UserInvitation::begins(&text) => {
                 anyhow::bail!(
                     "this invitation is for several folders; paste it into `quorumfs join DIRECTORY`"
                 )

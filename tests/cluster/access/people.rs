@@ -2,7 +2,9 @@
 
 mod clients;
 mod everyday;
+mod exits;
 mod guests;
+mod laptops;
 mod studio;
 
 use std::io::{Read as _, Write as _};

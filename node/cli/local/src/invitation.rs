@@ -59,8 +59,8 @@ impl Pasted {
                 .and_then(|json| serde_json::from_slice(&json).ok())
                 .map(Pasted::Worker)
                 .context("the invitation is incomplete or corrupt; copy all of it again")
-        } else if let Some(encoded) = text.strip_prefix(UserInvitation::PREFIX) {
-            UserInvitation::parse(encoded)
+        } else if UserInvitation::begins(&text) {
+            UserInvitation::parse(&text)
                 .map(Pasted::User)
                 .context("the invitation is incomplete or corrupt; copy all of it again")
         } else if text.starts_with(MountString::PREFIX) {

@@ -204,6 +204,7 @@ pub fn caution(invitation: &str, form: Form) -> &'static str {
         _ if [
             Invitation::PREFIX,
             UserInvitation::PREFIX,
+            UserInvitation::PARTS_PREFIX,
             Invitation::WORKER_PREFIX,
             WORKER_PREFIX,
         ]
@@ -220,10 +221,13 @@ fn list(invitations: Vec<InvitationView>, workers: Vec<(TokenView, String)>) {
     let rows = invitations.into_iter().map(|view| {
         // Truncate the RFC 3339 timestamp to minutes.
         let expires = view.expires.chars().take(16).collect();
-        let access = view
+        let mut access = view
             .token
             .as_ref()
             .map_or_else(|| "-".into(), credentials::access);
+        for further in view.directories.iter().skip(1) {
+            access += &format!(", /{further}");
+        }
         [view.id, view.kind, view.state, expires, view.name, access]
     });
     let rows = rows.chain(workers.into_iter().map(|(token, name)| {
@@ -258,7 +262,7 @@ fn revoke(node: &Node, which: &str) -> anyhow::Result<()> {
                 .filter(|view| view.id == which || view.state == state),
         )
     };
-    // A user's invitation has a record for each folder.
+    // A user's invitation that 0.6.0 has created has a record for each folder.
     let is_one =
         |views: &[&&InvitationView]| views.iter().map(|view| &view.created).all_equal_value().is_ok();
     match (&best("open")[..], &best("expired")[..], &named[..]) {

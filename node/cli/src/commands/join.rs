@@ -5,6 +5,8 @@
 //! a member, because the node is configured only after the cluster has confirmed its ID and that the slot is
 //! free.
 
+mod laptop;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -103,7 +105,7 @@ pub fn run(connection: &Connection, wanted: &JoinArgs, json: bool) -> anyhow::Re
                     "only root can use the folders, unless a local user has the same ID; name one with --user"
                 );
             }
-            let directories = mount::set_up_all(invitation, directory, &flags)?;
+            let directories = laptop::set_up(invitation, directory, &flags)?;
             let text = format!("Mounted, now and at boot: {}", directories.join(", "));
             print_result(json, json!({"directories": directories}), &text);
             return Ok(());

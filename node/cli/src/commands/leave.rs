@@ -122,7 +122,8 @@ fn settings() -> anyhow::Result<Settings> {
     Ok(Settings::read(DEFAULT_FILE.as_ref())?.unwrap_or_default())
 }
 
-fn leave_mount(directory: &Path) -> anyhow::Result<String> {
+/// Removes the joined mount at `directory`, and returns what to tell the user. The caller holds the lock.
+pub(super) fn leave_mount(directory: &Path) -> anyhow::Result<String> {
     let find = |path: &Path| {
         JoinedMount::all()
             .into_iter()

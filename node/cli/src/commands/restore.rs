@@ -7,7 +7,7 @@ use clap::Args;
 use jiff::ZonedDateTime;
 use quorumfs_api::endpoints::RestorePath;
 use quorumfs_api::errors::ErrorCode;
-use quorumfs_api::snapshots::{RestoreChange, RestoreRequest, Restored, SnapshotView};
+use quorumfs_api::snapshots::{EndedLock, RestoreChange, RestoreRequest, Restored, SnapshotView};
 use quorumfs_api_client::files::is_or_was_there;
 use quorumfs_api_client::{NoResponse, Node, has_error_code, present};
 use quorumfs_local::local_time::{parse, shown};
@@ -60,7 +60,19 @@ fn describe(restored: &Restored, changes_max: usize) -> String {
     if changes.is_empty() {
         text += " none.";
     }
-    text + &exclusions(restored)
+    text + &exclusions(restored) + &locks(restored, "Would end")
+}
+
+/// Returns one line for each overridden lock, each after a line feed.
+fn locks(restored: &Restored, verb: &str) -> String {
+    let line = |lock: &EndedLock| {
+        format!(
+            "\n{verb} the WebDAV lock of {} on /{}",
+            printable(&lock.holder),
+            printable(&lock.path)
+        )
+    };
+    restored.ended_locks.iter().map(line).collect()
 }
 
 /// Returns one line for each excluded directory, each after a line feed.
@@ -182,10 +194,11 @@ fn show_restored(done: Restored) {
         printable(&done.snapshot.name)
     );
     say!(
-        "Restored: {}, {}.{}",
+        "Restored: {}, {}.{}{}",
         entries(done.entries),
         size(done.bytes),
-        exclusions(&done)
+        exclusions(&done),
+        locks(&done, "Ended")
     );
     if done.removed > 0 {
         say!("Removed (not in that snapshot): {}.", entries(done.removed));

@@ -11,11 +11,10 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use quorumfs_client::TokenFile;
 use quorumfs_local::invitation::Pasted;
-use quorumfs_local::joined_mounts::{FSTAB, JoinedMount, TOKENS, identity_file, resolved};
+use quorumfs_local::joined_mounts::{FSTAB, TOKENS, identity_file, resolved};
 use quorumfs_local::progress::in_background;
 use quorumfs_local::system::{self, systemctl};
 use quorumfs_local::updatedb;
-use quorumfs_runtime::invitation::UserInvitation;
 use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::mount_table;
 
@@ -34,12 +33,22 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(80);
 /// Mounts at `directory`, now and at each boot. A new line of fstab gets the mount options `flags`. Returns
 /// its absolute path.
 pub fn set_up(invitation: &Pasted, directory: &str, flags: &[&str]) -> anyhow::Result<String> {
+    require_helper()?;
+    let _lock = system::lock()?;
+    set_up_locked(invitation, directory, flags)
+}
+
+/// Fails unless this machine can mount.
+pub fn require_helper() -> anyhow::Result<()> {
     ensure!(
         Path::new(HELPER).exists(),
         "{HELPER} does not exist; install the package quorumfs-mount"
     );
+    Ok(())
+}
 
-    let _lock = system::lock()?;
+/// Like [`set_up`], for a caller that holds the lock.
+pub fn set_up_locked(invitation: &Pasted, directory: &str, flags: &[&str]) -> anyhow::Result<String> {
     let path = resolved(&std::path::absolute(directory)?)?;
     let directory = path
         .to_str()
@@ -112,29 +121,6 @@ pub fn set_up(invitation: &Pasted, directory: &str, flags: &[&str]) -> anyhow::R
     };
     attempt().map_err(|error| system::after_undo(&error, undo()))?;
     finish()
-}
-
-/// Mounts each folder of a user below `directory`, and returns their absolute paths. A folder that an earlier
-/// invitation has mounted there stays as it is, as long as it works.
-pub fn set_up_all(
-    invitation: &UserInvitation,
-    directory: &str,
-    flags: &[&str],
-) -> anyhow::Result<Vec<String>> {
-    let top = resolved(&std::path::absolute(directory)?)?;
-    let set_up_one = |name: &String| {
-        let path = top.join(name);
-        let text = path.to_string_lossy().into_owned();
-        if JoinedMount::all().iter().any(|mount| mount.directory == path)
-            && mount_table::topmost(&mount_table::read()?, &path).is_some()
-        {
-            let stale =
-                || format!("the mount at {text} does not work; run `quorumfs leave` for it, and repeat this");
-            return check_usable(&path).with_context(stale).map(|()| text.clone());
-        }
-        set_up(&Pasted::Short(invitation.of_folder(name)), &text, flags)
-    };
-    invitation.folders.iter().map(set_up_one).collect()
 }
 
 /// Returns the mount string for `invitation`. An installed one comes first, because mounts keep its CA up to

@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use quorumfs_api_client::Identity;
 use quorumfs_api_client::node_search::random_text;
 use quorumfs_client::TokenFile;
-use quorumfs_client::enrollment::{self, Key, label_of};
+use quorumfs_client::enrollment::{self, InstalledMount, Key, UserMounts, label_of};
 use quorumfs_local::invitation::{Credentials, NodeString, Pasted};
 use quorumfs_local::system;
 use quorumfs_proto::Sha256;
@@ -20,12 +20,30 @@ use rcgen::{KeyPair, PublicKeyData as _};
 
 const RECORDS: &str = "/etc/quorumfs/invitations";
 
+/// The result of a user's invitation.
+pub struct RedeemedFolders {
+    pub mounts: UserMounts,
+    addresses: Vec<String>,
+    authority: String,
+    secret: String,
+}
+
+impl RedeemedFolders {
+    pub fn mount_string(&self, token_id: u64) -> MountString {
+        MountString {
+            addresses: self.addresses.clone(),
+            authority: Some(self.authority.clone()),
+            token: format!("qfs_{token_id:016x}_{}", self.secret),
+        }
+    }
+}
+
 /// The private file in which this machine keeps its progress with one invitation. Its users must hold the
 /// lock.
 ///
-/// For a mount, it is a token file. For a worker, it has the token's secret. For a node, it has the key, then
-/// the node string, and in the end that string without credentials, with which `join` can restore the
-/// settings of a member.
+/// For a mount, it is a token file. For a worker or a user, it has the secret of the tokens. For a node, it
+/// has the key, then the node string, and in the end that string without credentials, with which `join` can
+/// restore the settings of a member.
 pub struct Record<'a> {
     invitation: &'a Invitation,
     path: PathBuf,
@@ -48,15 +66,7 @@ impl Record<'_> {
 
     /// Returns the HTTP addresses of the members, and the worker's own token with the CAs.
     pub fn redeem_worker(&self) -> anyhow::Result<(Vec<String>, Identity)> {
-        if !self.path.exists() {
-            self.write(&random_text())?;
-        }
-        let secret = system::read(&self.path)?;
-        ensure!(
-            !secret.is_empty(),
-            "{} is corrupt; get a new invitation",
-            self.path.display()
-        );
+        let secret = self.secret_or(&random_text())?;
         let digest = Sha256::of(secret.as_bytes()).0.to_vec();
         let reply = block_on(enrollment::redeem(
             self.invitation,
@@ -65,6 +75,41 @@ impl Record<'_> {
         let token = format!("qfs_{:016x}_{secret}", reply.token_id);
         let identity = Identity::of_token(token, Some(reply.authority));
         Ok((reply.http_addresses, identity))
+    }
+
+    /// Redeems the invitation of a user. A repetition finds its secret in the record, or in the `earlier`
+    /// result.
+    pub fn redeem_user(
+        &self,
+        earlier: Option<&MountString>,
+        installed: Vec<InstalledMount>,
+    ) -> anyhow::Result<RedeemedFolders> {
+        let new = enrollment::new_secret(self.invitation);
+        let earlier = earlier.and_then(|string| string.token.rsplit('_').next());
+        let secret = self.secret_or(earlier.unwrap_or(&new))?;
+        let key = Key::TokenDigest(Sha256::of(secret.as_bytes()).0.to_vec().into());
+        let reply = block_on(enrollment::redeem_beside(self.invitation, key, installed))?;
+        Ok(RedeemedFolders {
+            mounts: (reply.user_mounts)
+                .context("this invitation is not for a user's folders; get a new one")?,
+            addresses: reply.grpc_addresses,
+            authority: reply.authority,
+            secret,
+        })
+    }
+
+    /// Returns the recorded secret, which is `first` if there was none.
+    fn secret_or(&self, first: &str) -> anyhow::Result<String> {
+        if !self.path.exists() {
+            self.write(first)?;
+        }
+        let secret = system::read(&self.path)?;
+        ensure!(
+            !secret.is_empty(),
+            "{} is corrupt; get a new invitation",
+            self.path.display()
+        );
+        Ok(secret)
     }
 
     /// Removes the record of a mount or worker whose token is installed.

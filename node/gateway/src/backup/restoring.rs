@@ -11,6 +11,7 @@ use quorumfs_proto::{InodeNumber, Operation};
 use quorumfs_text::printable;
 
 use super::settings::{facts_of, settings_of};
+use crate::dav::{lock_holder, locks_around};
 use crate::files::access::{Access, Caller};
 use crate::files::conditional::unlocked;
 use crate::files::error::{ApiError, ErrorCode};
@@ -41,9 +42,12 @@ pub(crate) async fn check_replaced_files(caller: Caller, body: ReceivedBody) -> 
     for file in request.files {
         let path = percent_decode_str(&file.path).decode_utf8_lossy().into_owned();
         if has_locks && is_locked(&access, &file.path).await? {
+            let locks = locks_around(&access, &decode_names(&file.path)?).await?;
+            let holder = locks.first().map(|locked| lock_holder(&access, &locked.lock));
+            let holder = holder.map_or_default(|holder| format!(" for {}", printable(&holder)));
             let path = printable(&path);
             return Err(ErrorCode::FileInUse
-                .because(format!("a WebDAV client has '/{path}' locked, so nothing was restored"))
+                .because(format!("a WebDAV client has '/{path}' locked{holder}, so nothing was restored"))
                 .hint("close the file there, or wait up to an hour for its lock to expire, and repeat the restore"));
         }
         files.push((InodeNumber(file.inode), path));

@@ -75,8 +75,24 @@ impl KnownLocks {
     }
 }
 
+/// Returns the unexpired locks that affect `path` or its descendants.
+pub(crate) async fn locks_around(access: &Access, path: &[Name]) -> Result<Vec<LockedPath>, ApiError> {
+    Ok(KnownLocks::of(access, path).await?.locks)
+}
+
+/// Names the user who has taken `lock`, or else repeats what its client says about itself.
+pub(crate) fn lock_holder(access: &Access, lock: &PathLock) -> String {
+    let user = (lock.token.user()).and_then(|uid| (access.caller.service.node.user_name)(uid));
+    let owner = owner_text(std::str::from_utf8(&lock.owner).unwrap_or_default());
+    match user {
+        Some(name) => name,
+        None if owner.is_empty() => "an anonymous client".to_string(),
+        None => owner.chars().take(100).collect(),
+    }
+}
+
 /// Replaces a generic 423 with one that names the locked path and the lock's owner, if the lock still exists.
-pub(super) async fn describe_lock_conflict(
+pub(crate) async fn describe_lock_conflict(
     access: &Access,
     paths: &[Vec<Name>],
     error: ApiError,
@@ -95,12 +111,7 @@ pub(super) async fn describe_lock_conflict(
         if !access.would_list(depth, path).await.unwrap_or(false) {
             continue;
         }
-        let owner = owner_text(std::str::from_utf8(&lock.owner).unwrap_or_default());
-        let by = if owner.is_empty() {
-            "an anonymous client".to_string()
-        } else {
-            owner.chars().take(100).collect()
-        };
+        let by = lock_holder(access, lock);
         let until = times::http_date(lock.expires).unwrap_or_default();
         let message = format!(
             "'{}' is locked by {by}; the lock expires on {until} unless it is refreshed",
@@ -185,7 +196,11 @@ impl Call {
             Some(Depth::Zero) => false,
             _ => return Err(bad_header("Depth", "expected 0 or infinity")),
         };
-        let token = LockToken(rand::random());
+        let rights = &self.access.caller.rights;
+        let token = match rights.user().filter(|_| rights.reach.is_some()) {
+            Some(user) => LockToken::of_user(user.uid, rand::random()),
+            None => LockToken(rand::random()),
+        };
         let lock = PathLock {
             token,
             mode: if wanted.is_shared {

@@ -49,6 +49,7 @@ use crate::files::store::Parents;
 use crate::rest::download::{Description, download_from};
 use crate::rest::upload;
 
+pub(crate) use self::locks::{describe_lock_conflict, lock_holder, locks_around};
 pub use self::resource::{destination, is_same_name};
 
 /// The maximum size of an XML request body.
@@ -91,7 +92,7 @@ pub(super) async fn serve(caller: Caller, request: Request) -> Result<Response, 
     let access = call.access.clone();
     match call.respond(resource, request).await {
         Err(error) if error.code == ErrorCode::Locked => {
-            Err(locks::describe_lock_conflict(&access, &changed, error).await)
+            Err(describe_lock_conflict(&access, &changed, error).await)
         }
         response => response,
     }

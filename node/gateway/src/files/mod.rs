@@ -133,6 +133,8 @@ pub struct RestState {
     pub backup_facts: Arc<dyn Fn(InodeNumber) -> BoxFuture<'static, Option<BackupFacts>> + Send + Sync>,
     /// Returns the public buckets.
     pub public_buckets: PublicBucketSource,
+    /// Returns the name of the user with an ID.
+    pub user_name: Arc<dyn Fn(u32) -> Option<String> + Send + Sync>,
     /// The time for which a request waits for a quorum ([`REQUEST_TIMEOUT`]).
     pub request_timeout: Duration,
     /// The timeouts for inactive clients.

@@ -12,6 +12,7 @@ use quorumfs_proto::query::NAMES_ASKED_MAX;
 use quorumfs_proto::snapshot::{Snapshot, Version};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
+use super::slow_deletion::Rewind;
 use crate::files::access::{Access, if_present};
 use crate::files::budget::{ENTRY_BYTES, Purpose};
 use crate::files::entries::{Entries, PAGE_BYTES};
@@ -75,6 +76,11 @@ pub(super) async fn search(
         search.add_tree(path, directory).await?;
     }
     search.keep_latest();
+    let mut rewind = Rewind::new(access, Some(SEARCH_TIME_MAX));
+    for seen in &mut search.found.latest {
+        rewind.offer_whole(&mut seen.snapshot, &mut seen.entry).await?;
+    }
+    search.found.is_partial |= rewind.is_partial;
     Ok(search.found)
 }
 

@@ -7,6 +7,7 @@ mod deleted;
 pub(crate) mod manage;
 pub(crate) mod omissions;
 pub(crate) mod restore;
+mod slow_deletion;
 pub(crate) mod versions;
 
 use std::sync::Arc;

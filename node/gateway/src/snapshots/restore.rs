@@ -1,6 +1,7 @@
 //! `POST /restore/{path}`: selects the version and destination. `rebuild` does the work, which continues if
 //! the client disconnects.
 
+mod locks;
 mod protection;
 mod rebuild;
 mod spared;
@@ -10,18 +11,20 @@ use axum::http::Uri;
 use axum::{Extension, Json};
 use quorumfs_api::files::StatusPublicBucket;
 use quorumfs_api::snapshots::{RestoreRequest, Restored, SnapshotView};
-use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotKind, UnfinishedMount, Version};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 
+use self::locks::Overridden;
 use self::protection::Protection;
 use self::rebuild::{Rebuild, RestoreCommands};
 use self::spared::Spared;
 use self::survey::{Preflight, Preview, Survey};
 use super::catalog::{no_snapshot, snapshot_name};
+use super::slow_deletion::Rewind;
 use super::versions::{in_no_snapshot, is_same_version};
 use crate::files::access::{Access, Caller, fs_result};
-use crate::files::conditional::unlocked;
+use crate::files::budget::Purpose;
+use crate::files::entries::PAGE_BYTES;
 use crate::files::error::{ApiError, CallError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body_or_none};
 use crate::files::locate::{self, display_names, locate_directory, no_directory};
@@ -62,7 +65,9 @@ pub(crate) async fn restore(
         .next()
         .map(|newest| newest.inode);
     let keeps_permissions = access.caller.rights.owner.is_some();
-    let version = choose(&request, versions, &path, present.as_ref(), keeps_permissions)?;
+    let chosen = choose(&request, &versions, &path, present.as_ref(), keeps_permissions)?;
+    let version = undoing_deletion(&access, &request, &versions, chosen).await?;
+    let is_administrator = unprivileged.is_none() && mount.is_none();
     if to != path && fs_result(access.resolve(&to).await)?.is_ok() {
         return Err(ErrorCode::Exists
             .because(format!("'/{}' already exists", display_names(&to)))
@@ -81,6 +86,10 @@ pub(crate) async fn restore(
     let excluded = spared.check(&to, &top)?;
     if request.dry_run {
         let preview = Preview::of(&access, &spared, &to, &top).await?;
+        let mut overridden = Overridden::default();
+        if is_administrator {
+            overridden = Overridden::of(&access, &version.path(&path), &to).await?;
+        }
         return Ok(Json(Restored {
             path: display_names(&to),
             snapshot: (&version.snapshot).into(),
@@ -90,6 +99,7 @@ pub(crate) async fn restore(
             replaced_in: None,
             excluded,
             public_buckets: None,
+            ended_locks: overridden.describe(&access),
             changes: Some(preview.changes),
         }));
     }
@@ -98,7 +108,7 @@ pub(crate) async fn restore(
         .service
         .copies
         .begin(&access.caller.rights, &version.path(&path), &to)?;
-    let rebinds = to == path && unprivileged.is_none() && mount.is_none();
+    let rebinds = to == path && is_administrator;
     let source = version.found.as_ref().map(|found| found.inode);
     let protection = Protection::of(&access, version.snapshot.id, source.zip(newest)).await?;
     let commands = RestoreCommands {
@@ -116,10 +126,13 @@ pub(crate) async fn restore(
         removed: Default::default(),
         copies: rebinds.then(Default::default),
     };
-    let replaces = top.other.is_some();
+    let manner = Manner {
+        replaces: top.other.is_some(),
+        overrides_locks: is_administrator,
+    };
     let done = quorumfs_runtime::spawn(async move {
         tokio::select! {
-            done = run(rebuild, version, &path, &to, replaces, excluded) => done,
+            done = run(rebuild, version, &path, &to, manner, excluded) => done,
             never = commands.keep_source() => match never {},
         }
     })
@@ -128,21 +141,42 @@ pub(crate) async fn restore(
         .map(Json)
 }
 
+/// How a restore treats what is at its destination.
+#[derive(Clone, Copy)]
+struct Manner {
+    replaces: bool,
+    overrides_locks: bool,
+}
+
+/// Returns `chosen`, or the earlier version that has all of a deleted directory if the request names none.
+async fn undoing_deletion(
+    access: &Access,
+    request: &RestoreRequest,
+    versions: &[Version],
+    chosen: &Version,
+) -> Result<Version, ApiError> {
+    if request.snapshot.is_some() || request.at.is_some() {
+        return Ok(chosen.clone());
+    }
+    let _memory = access.reserve(Purpose::Work, 2 * PAGE_BYTES).await?;
+    Ok(Rewind::new(access, None).whole(versions, chosen).await?.clone())
+}
+
 /// Selects the requested version from `all`, which is ordered newest first. The path exists in the returned
 /// version.
-fn choose(
+fn choose<'a>(
     request: &RestoreRequest,
-    all: Vec<Version>,
+    all: &'a [Version],
     path: &[Name],
     present: Option<&Attributes>,
     keeps_permissions: bool,
-) -> Result<Version, ApiError> {
+) -> Result<&'a Version, ApiError> {
     const HINT: &str = "`quorumfs history PATH` lists the versions, and --at chooses one";
     let missing = |message: String| ErrorCode::NoVersion.because(message).hint(HINT);
     if all.iter().all(|version| version.found.is_none()) {
         return Err(in_no_snapshot(path));
     }
-    let mut all = all.into_iter();
+    let mut all = all.iter();
     let path = display_names(path);
     let version = match (&request.snapshot, &request.at) {
         (Some(_), Some(_)) => {
@@ -229,16 +263,16 @@ async fn run(
     version: Version,
     from: &[Name],
     to: &[Name],
-    replaces: bool,
+    manner: Manner,
     mut excluded: Vec<String>,
 ) -> Result<Restored, ApiError> {
     let access = rebuild.commands.access.clone();
-    rebuild
-        .commands
-        .apply(vec![unlocked(to.to_vec(), PathUse::Replaces)])
-        .await?;
+    if !manner.overrides_locks {
+        locks::require_none(&access, to).await?;
+    }
+    let source = version.path(from);
     let (mut replaced_in, mut other) = (None, None);
-    if replaces {
+    if manner.replaces {
         let saved = access.create_dated("-before-restore", SnapshotKind::BeforeRestore);
         let (saved, unfinished) = saved.await?;
         require_saved(&access, to, &unfinished).await?;
@@ -269,6 +303,11 @@ async fn run(
         preflight.ask(&access).await?;
         rebuild.commands.overdraws_quotas = preflight.quotas.may_overdraw_quotas(&survey);
     }
+    let mut overridden = Overridden::default();
+    if manner.overrides_locks {
+        overridden = Overridden::of(&access, &source, to).await?;
+        overridden.end(&access).await?;
+    }
     rebuild.linked = survey.kept_links.into();
     if let Some(top) = rebuild.name(parent, top).await.map_err(stopped)? {
         rebuild.tree(top).await.map_err(stopped)?;
@@ -296,6 +335,7 @@ async fn run(
         replaced_in: replaced_in.as_ref().map(SnapshotView::from),
         excluded,
         public_buckets: public_buckets(&access, from, to).await,
+        ended_locks: overridden.describe(&access),
         changes: None,
     })
 }

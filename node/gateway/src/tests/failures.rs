@@ -94,6 +94,7 @@ async fn without_a_client_the_reason_is_reported() {
         client,
         status: Arc::new(|| json!({ "writable": false, "reason": REASON })),
         purge_obstacle: Arc::new(|| None),
+        user_name: Arc::new(|_| None),
         backup_facts: Arc::new(|_| Box::pin(async { None })),
         public_buckets: Arc::new(|| Box::pin(async { None })),
         request_timeout: Duration::from_secs(2),

@@ -102,6 +102,7 @@ fn rest_state(
         client,
         status: Arc::new(|| json!({ "writable": true, "node": 1 })),
         purge_obstacle: Arc::new(|| None),
+        user_name: Arc::new(|_| None),
         backup_facts: Arc::new(|_| Box::pin(async { Some(BackupFacts::default()) })),
         public_buckets: Arc::new(|| Box::pin(async { None })),
         request_timeout,

@@ -1,7 +1,8 @@
 //! `/invitations`: creates, lists and revokes invitations. Machines redeem them on the gRPC port.
 //!
 //! The invitation of a mount or a worker creates its token at once, so that the administrator sees any error.
-//! Nobody learns that token's first secret, which the redemption replaces.
+//! Nobody learns that token's first secret, which the redemption replaces. The invitation of a user has a
+//! token for each folder, and one redemption gives a secret to all of them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +14,9 @@ use quorumfs_api::access::{Scope, TokenRequest};
 use quorumfs_api::endpoints;
 use quorumfs_api::identities::{InvitationRequest, InvitationView, InvitedNode, NewInvitation};
 use quorumfs_api::time::rfc3339;
-use quorumfs_metadata::TokenId;
 use quorumfs_metadata::identities::{Credentials, Identities, InvitationRecord, Seat};
+use quorumfs_metadata::{TokenId, level};
+use quorumfs_node_cluster::administration::AdminError;
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::files::Gateway;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
@@ -43,7 +45,14 @@ const ALONE: &str = "invite the second node with `quorumfs invite` instead, whic
 
 fn view_of(context: &Context, id: TokenId, record: &InvitationRecord) -> Result<InvitationView, ApiError> {
     let view = context.view();
-    let token = token_views::stored_view(&view, id).map_err(refusal)?;
+    let mut tokens = Vec::new();
+    if record.node.is_none() {
+        for (token, _) in view.invited_tokens(id).map_err(|fault| refusal(fault.into()))? {
+            tokens.extend(token_views::stored_view(&view, token).map_err(refusal)?);
+        }
+    }
+    let directories = tokens.iter().map(|token| token.directory.clone()).collect();
+    let token = tokens.into_iter().next();
     let (kind, name) = match (&record.node, &token) {
         (Some(seat), _) => (if seat.is_witness { "witness" } else { "node" }, seat.host()),
         (_, Some(token)) if !token.mount => ("volumes", token.machine()),
@@ -61,6 +70,7 @@ fn view_of(context: &Context, id: TokenId, record: &InvitationRecord) -> Result<
         state: state.into(),
         slot: record.node.as_ref().map(|seat| seat.slot),
         token,
+        directories,
         created: rfc3339(record.created),
         expires: rfc3339(record.expires),
         created_by: creators(&view.provenance(id).map_err(refusal)?),
@@ -123,12 +133,14 @@ async fn create(
         (Some(_), Some(_)) => return Err(invalid(ONE_KIND)),
         (None, Some(name)) => Some(TokenRequest::in_role(TokenRole::Worker { name }, Scope::Admin)),
     };
+    let is_for_user = (token.as_ref()).is_some_and(|token| token.user.is_some() && token.directory.is_none());
     let (seat, wanted) = match (request.node, token) {
         (Some(guest), None) => {
             taken.extend(&guest.reserved_slots);
             (Some(seat_of(context, guest)?), Vec::new())
         }
-        (None, Some(token)) => (None, by_folder(context, token)?),
+        (None, Some(token)) if is_for_user => (None, by_folder(context, &token)?),
+        (None, Some(token)) => (None, vec![token]),
         _ => return Err(invalid(ONE_KIND)),
     };
     let mut warning = (seat.is_some() && members.len() == 1).then(|| ALONE.to_string());
@@ -136,55 +148,56 @@ async fn create(
     let mut addresses = Vec::from_iter(members.into_iter().map(|member| member.addresses.grpc));
     addresses.sort_by_key(|address| *address != node.own().addresses.grpc);
     addresses.dedup();
-    let text = UserInvitation {
-        common: Invitation {
-            host: seat.as_ref().map(|seat| seat.host().to_string()),
-            is_worker,
-            addresses,
-            fingerprint,
-            secret: rand::random(),
-        },
-        folders: wanted.iter().filter_map(|(folder, _)| folder.clone()).collect(),
+    let text = Invitation {
+        host: seat.as_ref().map(|seat| seat.host().to_string()),
+        is_worker,
+        addresses,
+        fingerprint,
+        secret: rand::random(),
     };
-    let mut secrets = Vec::from_iter(seat.iter().map(|_| (TokenText::random().id, text.common.secret)));
+    let id = TokenText::random().id;
+    let mut token_ids = Vec::new();
     let storing = async {
-        for (folder, token) in wanted {
-            let secret = folder.map_or(text.common.secret, |name| text.of_folder(&name).secret);
-            let own = TokenText::random();
-            secrets.push((own.id, secret));
-            let created = tokens::create_token(&node, &gateway, urls.clone(), own, token, &creator).await?;
+        for token in wanted {
+            let own = if token_ids.is_empty() {
+                TokenText::with_id(id)
+            } else {
+                TokenText::random()
+            };
+            token_ids.push(own.id);
+            let part_of = is_for_user.then_some(id);
+            let created =
+                tokens::create_token(&node, &gateway, urls.clone(), own, token, &creator, part_of).await?;
             warning = created.warning.or(warning.take());
         }
         let created = context.stamps.now();
-        let record = |secret| InvitationRecord {
-            secret: Sha256::of(secret),
+        let record = InvitationRecord {
+            secret: Sha256::of(&text.secret),
             node: seat.clone(),
             created,
             expires: created.plus(Duration::from_secs(seconds)),
             redeemed_by: None,
         };
-        let records = Vec::from_iter(secrets.iter().map(|(id, secret)| (*id, record(secret))));
         let change = |identities: &mut Identities, _: &mut Credentials| {
-            let mut all = records.iter();
-            all.try_for_each(|(id, record)| rules::invite(identities, *id, record.clone(), taken.clone()))
+            rules::invite(identities, id, record.clone(), taken.clone())
         };
         store::update(context, &change).await.map_err(not_changed)
     };
     let stored: Result<_, ApiError> = storing.await;
-    for (id, _) in &secrets {
-        match &stored {
-            Ok(_) if seat.is_some() => provenance::record(&node, *id, &creator.0).await?,
+    if stored.is_err() {
+        for token in token_ids {
             // If this fails too, the token is listed, but nobody has its secret.
-            Err(_) if seat.is_none() => drop(tokens::remove(&node, *id).await),
-            _ => {}
+            drop(tokens::remove(&node, token).await);
         }
+    } else if seat.is_some() {
+        provenance::record(&node, id, &creator.0).await?;
     }
-    let (stored, (id, _)) = (stored?, secrets[0]);
-    let invitation = match text.folders.is_empty() {
-        true => text.common.encode(),
-        false => text.encode(),
+    let view = view_of(context, id, &stored?.invitations[&id])?;
+    let invitation = if is_for_user {
+        UserInvitation::whole(text).encode()
+    } else {
+        text.encode()
     };
-    let view = view_of(context, id, &stored.invitations[&id])?;
     Ok((
         StatusCode::CREATED,
         Json(NewInvitation {
@@ -195,26 +208,19 @@ async fn create(
     ))
 }
 
-/// Returns the tokens that `token` stands for. That of a user without a directory stands for one for each of
-/// the user's folders, which comes with the name of the user or the group.
-fn by_folder(
-    context: &Context,
-    token: TokenRequest,
-) -> Result<Vec<(Option<String>, TokenRequest)>, ApiError> {
-    let Some(name) = token.user.as_ref().filter(|_| token.directory.is_none()) else {
-        return Ok(vec![(None, token)]);
-    };
+/// Returns a request like `token` for each folder of its user.
+fn by_folder(context: &Context, token: &TokenRequest) -> Result<Vec<TokenRequest>, ApiError> {
+    if context.feature_level() < level::LAPTOPS {
+        return Err(ErrorCode::MembershipRefused.because(AdminError::upgrade_incomplete().to_string()));
+    }
     let people = context.view().people();
-    let folders = people.folders(people::rules::user(&people, name)?);
-    Ok(Vec::from_iter(folders.map(|(group, path)| {
-        let directory = Some(display(&joined(path)));
-        (
-            Some(group.unwrap_or(name).clone()),
-            TokenRequest {
-                directory,
-                ..token.clone()
-            },
-        )
+    let folders = people.folders(people::rules::user(
+        &people,
+        token.user.as_deref().unwrap_or_default(),
+    )?);
+    Ok(Vec::from_iter(folders.map(|(_, path)| TokenRequest {
+        directory: Some(display(&joined(path))),
+        ..token.clone()
     })))
 }
 
@@ -258,7 +264,11 @@ async fn revoke(State(node): State<Arc<Node>>, Path(text): Path<String>) -> Resu
                 .hint("`quorumfs invite --list` shows the IDs")
         })?;
     let Some(seat) = record.node else {
-        return tokens::remove(&node, id).await.map(|()| StatusCode::NO_CONTENT);
+        let invited = parts.context.view().invited_tokens(id);
+        for (token, _) in invited.map_err(|fault| refusal(fault.into()))? {
+            tokens::remove(&node, token).await?;
+        }
+        return Ok(StatusCode::NO_CONTENT);
     };
     let change = |identities: &mut Identities, _: &mut Credentials| {
         if let Some(key) = identities

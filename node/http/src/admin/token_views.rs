@@ -51,8 +51,8 @@ pub(super) fn stored_view(view: &View, id: TokenId) -> Result<Option<TokenView>,
 /// Like [`token_view`], with the state of the token's invitation and directory.
 fn present_view(view: &View, id: TokenId, token: &Credential) -> Result<TokenView, Failure> {
     let mut described = token_view(&view.people(), id, token);
-    described.invited =
-        (view.identities().invitations.get(&id)).is_some_and(|invitation| invitation.redeemed_by.is_none());
+    described.invited = (view.identities().invitations.get(&token.invitation.unwrap_or(id)))
+        .is_some_and(|invitation| invitation.redeemed_by.is_none());
     if let TokenReach::Mount { root } = token.reach {
         described.ready = view.is_mount_token_ready(id);
         match view.directory_path(root, &token.directory)? {

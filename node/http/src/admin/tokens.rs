@@ -129,7 +129,7 @@ async fn create(
     let text = TokenText::random();
     // A browser does not send the fragment, so no proxy can log it.
     let login_url = format!("{}/browse/#token={text}", urls.for_links(&headers));
-    let mut created = create_token(&node, &gateway, urls, text, request, &creator).await?;
+    let mut created = create_token(&node, &gateway, urls, text, request, &creator, None).await?;
     created.login_url = (!created.view.mount && !created.view.limited).then_some(login_url);
     if person.is_none() {
         created.view.created_by = creators(&creator.0);
@@ -146,6 +146,7 @@ pub(super) async fn create_token(
     text: TokenText,
     mut request: TokenRequest,
     creator: &Creator,
+    invitation: Option<TokenId>,
 ) -> Result<NewToken, ApiError> {
     let parts = parts(node)?;
     let id = text.id;
@@ -158,6 +159,7 @@ pub(super) async fn create_token(
     let credential = Credential {
         user: holder,
         provenance: creator.0.clone(),
+        invitation,
         ..requested(&request, text.digest())?
     };
     let mut created = NewToken {

@@ -1,8 +1,8 @@
 //! Logs users in with their passwords, and lets them choose one.
 //!
 //! A *login* is a token with the ID of the user's account. Its secret is its expiry and a MAC under the
-//! signing key over that expiry and the password's hash. So nothing is stored, every node accepts it, and it
-//! ends with the password.
+//! signing key over that expiry and the password's hash. So it is not stored, every node accepts it, and it
+//! ends with the password. Logging out stores its expiry, which tells it from the user's other logins.
 
 use std::time::{Duration, SystemTime};
 
@@ -30,6 +30,8 @@ pub(crate) const PASSWORD_LINK_TIME: Duration = Duration::from_hours(7 * 24);
 const LOGIN_PURPOSE: &[u8] = b"quorumfs login 1";
 /// The bits of a login's secret below its expiry.
 const MAC_BITS: u32 = 96;
+/// A login lasts up to this many seconds longer, so that two of the same moment differ.
+const SPREAD_S: u32 = 6 * 3600;
 
 fn now() -> Timestamp {
     SystemTime::now().into()
@@ -47,19 +49,31 @@ fn login_until(view: &View, user: &User, expires_s: u32) -> Option<TokenText> {
 }
 
 fn new_login(view: &View, user: &User) -> Option<TokenText> {
-    login_until(view, user, now().plus(LOGIN_TIME).seconds as u32)
+    let ended = view.ended_logins(user.account).ok()?;
+    let earliest_s = (now().plus(LOGIN_TIME).seconds as u32).saturating_add(rand::random_range(0..SPREAD_S));
+    let expires_s = (earliest_s..u32::MAX).find(|expires_s| !ended.contains(*expires_s))?;
+    login_until(view, user, expires_s)
+}
+
+/// Returns the Unix time at which the login `token` expires.
+pub(super) fn expiry_of(token: &TokenText) -> u32 {
+    (token.secret() >> MAC_BITS) as u32
 }
 
 /// Whether `token` is a valid login of `user`.
 pub(super) fn is_login(view: &View, user: &User, token: &TokenText) -> bool {
-    let expires_s = (token.secret() >> MAC_BITS) as u32;
+    let expires_s = expiry_of(token);
     let is_same = |own: TokenText| {
         own.secret()
             .to_be_bytes()
             .ct_eq(&token.secret().to_be_bytes())
             .into()
     };
-    now().seconds < expires_s.into() && login_until(view, user, expires_s).is_some_and(is_same)
+    now().seconds < expires_s.into()
+        && login_until(view, user, expires_s).is_some_and(is_same)
+        && view
+            .ended_logins(user.account)
+            .is_ok_and(|ended| !ended.contains(expires_s))
 }
 
 /// Whether `password` has a link that still works.

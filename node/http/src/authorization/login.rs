@@ -8,7 +8,7 @@ use axum::extract::{FromRequest as _, Request, State};
 use axum::http::StatusCode;
 use axum::http::header::{HeaderMap, HeaderValue, SET_COOKIE};
 use axum::middleware::from_fn;
-use axum::response::IntoResponse;
+use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use quorumfs_api::access::{LoginRequest, Permitted};
 use quorumfs_api::endpoints;
@@ -149,8 +149,14 @@ fn add_names(permitted: &mut Permitted, people: &People) {
 }
 
 /// Serves `LogOut`.
-async fn logout(State(authorizer): State<Arc<Authorizer>>) -> impl IntoResponse {
-    cookie(&authorizer, "", Duration::ZERO)
+async fn logout(State(authorizer): State<Arc<Authorizer>>, headers: HeaderMap) -> Response {
+    let mut response = cookie(&authorizer, "", Duration::ZERO).into_response();
+    if let Err(error) = authorizer.log_out(headers).await {
+        // The next person at this browser must not find the cookie, even during an outage.
+        let removal = std::mem::take(response.headers_mut());
+        response = (removal, error).into_response();
+    }
+    response
 }
 
 fn cookie(authorizer: &Authorizer, value: &str, age: Duration) -> impl IntoResponse + use<> {

@@ -19,6 +19,7 @@ pub(crate) mod accounts;
 pub(crate) mod derived;
 mod freshness;
 pub(crate) mod login;
+mod logout;
 pub mod own_token;
 pub(crate) mod passwords;
 pub(crate) mod presented;

@@ -217,6 +217,7 @@ impl RowWriter {
             LogBody::NoteMachine { held, machine } => self.note_machine(*held, machine)?,
             LogBody::FenceMachine { machine, is_fenced } => self.fence_machine(machine, *is_fenced)?,
             LogBody::SetContactKey { id, key } => self.set_contact_key(*id, key)?,
+            LogBody::EndLogin { account, expires_s } => self.end_login(*account, *expires_s)?,
             LogBody::SetWebhook(url) => self.set_webhook(url.as_ref())?,
             LogBody::ChangeBackupJob { id, change } => self.change_backup_job(*id, change)?,
             LogBody::SetRestore { path, attempt } => self.set_restore(path, attempt.as_ref())?,

@@ -1,6 +1,6 @@
 //! Replaces the identities and the credentials, and records who has created a token.
 //!
-//! Invariant: the token of a redeemed invitation has the secret of the mount or worker that redeemed it.
+//! Invariant: all tokens of a redeemed invitation have the secret of the machine that redeemed it.
 
 use std::sync::Arc;
 
@@ -27,6 +27,13 @@ impl RowWriter {
                 && (self.summary.feature_level >= level::MACHINES || self.mount_token(*id).is_some())
             {
                 self.change_credential(*id, |credential| credential.secret = secret)?;
+                let before = self.summary.identities.current.invitations.get(id);
+                let is_new = before.is_none_or(|before| before.redeemed_by.is_none());
+                if is_new && self.summary.feature_level >= level::LAPTOPS {
+                    for (token, _) in self.invited_tokens(*id)? {
+                        self.change_credential(token, |credential| credential.secret = secret)?;
+                    }
+                }
             }
         }
         self.put::<IdentitiesRow>(&(), next);

@@ -37,7 +37,8 @@ pub struct Identities {
     pub nodes: BTreeMap<NodeId, NodeKeys>,
     /// The revoked keys, each with its holder.
     pub revoked: BTreeMap<Fingerprint, String>,
-    /// The invitations. That of a mount or a worker has the ID of its token.
+    /// The invitations. That of a mount or a worker has the ID of its token, and that of a user the ID of its
+    /// first one.
     pub invitations: BTreeMap<TokenId, InvitationRecord>,
     /// The slots that the CA promised in long invitations before the cluster held its key.
     pub reserved_slots: BTreeSet<u16>,

@@ -1,8 +1,8 @@
 //! Applies operations on WebDAV path locks ([`quorumfs_proto::path_lock`]).
 //!
-//! A lock ends when it expires or when its path no longer exists, since mounts remove and rename files
-//! regardless of path locks. Ended locks are ignored. Their rows are deleted when another lock is acquired or
-//! an ancestor directory is removed.
+//! A lock ends when it expires, when its user is removed, or when its path no longer exists, since mounts
+//! remove and rename files regardless of path locks. Ended locks are ignored. Their rows are deleted when
+//! another lock is acquired or an ancestor directory is removed.
 
 use quorumfs_proto::lock::LockMode;
 use quorumfs_proto::path_lock::{LockToken, PathLock, PathLockAction, PathUse};
@@ -10,9 +10,25 @@ use quorumfs_proto::{FsError, InodeNumber, Name, OperationResult};
 
 use crate::apply::transaction::Transaction;
 use crate::fault::Failure;
-use crate::limits::PATH_LOCKS_MAX;
+use crate::limits::{PATH_LOCKS_MAX, level};
 use crate::store::overlay::KeyRange;
 use crate::tables::{DirentKey, Dirents, PathLocks, RowOf};
+use crate::view::View;
+
+impl View {
+    /// Returns the name of the user `uid`, unless that user was removed.
+    pub fn user_name(&self, uid: u32) -> Option<String> {
+        let mut users = self.summary.people.users.iter();
+        users.find_map(|(name, user)| (user.owner.uid == uid).then(|| name.clone()))
+    }
+
+    /// Whether the user who has taken `lock` was removed. Asking this each time also covers a lock that a
+    /// lagging node has granted since.
+    pub(crate) fn has_lost_user(&self, lock: &PathLock) -> bool {
+        self.summary.feature_level >= level::LAPTOPS
+            && lock.token.user().is_some_and(|uid| self.user_name(uid).is_none())
+    }
+}
 
 /// Selects which of the locks on a path are relevant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,7 +140,7 @@ fn only_living(
     path: &[Name],
     mut locks: Vec<PathLock>,
 ) -> Result<Vec<PathLock>, Failure> {
-    locks.retain(|lock| lock.expires > transaction.now);
+    locks.retain(|lock| lock.expires > transaction.now && !transaction.writer.has_lost_user(lock));
     if locks.is_empty() {
         return Ok(locks);
     }

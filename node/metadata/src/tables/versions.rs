@@ -68,7 +68,7 @@ macro_rules! single_layout {
 single_layout! {
     crate::backups::Job, Vec<crate::backups::restores::Restore>, crate::Link,
     crate::identities::Identities, crate::identities::Credentials, crate::identities::Provenance,
-    Vec<crate::lineage::TermStart>,
+    Vec<crate::lineage::TermStart>, crate::tokens::logins::EndedLogins,
     Vec<crate::machines::Use>, crate::machines::Fence,
     crate::snapshots::retention::RetentionRecord, super::records::LastState,
     quorumfs_proto::layout::LayoutTable, crate::people::People, quorumfs_proto::Timestamp,

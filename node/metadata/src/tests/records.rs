@@ -276,6 +276,7 @@ fn credential_encoding_is_stable() {
         contact_key: Some(Sha256([8; 32])),
         created: Timestamp::from_seconds(5),
         expires: Some(Timestamp::from_seconds(6)),
+        invitation: Some(TokenId(9)),
     };
     let times = [10, 0, 1, 12, 0];
     assert_layout(
@@ -293,6 +294,7 @@ fn credential_encoding_is_stable() {
             &[1, 6, 2, 0, 1, 4, 7, 1, b't', 4, 1],
             &[8; 32],
             &times,
+            &[1, 9],
         ],
     );
 }

@@ -11,7 +11,7 @@ use quorumfs_proto::token_role::TokenRole;
 use quorumfs_proto::{InodeNumber, Name, Sha256, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::{MountToken, TokenScope};
+use super::{MountToken, TokenId, TokenScope};
 use crate::identities::Provenance;
 use crate::people::Holder;
 
@@ -43,6 +43,8 @@ pub struct Credential {
     pub created: Timestamp,
     /// The expiry time, if any.
     pub expires: Option<Timestamp>,
+    /// The invitation that has created it together with the tokens of the user's other folders.
+    pub invitation: Option<TokenId>,
 }
 
 /// The files that a credential reaches.
@@ -75,6 +77,7 @@ impl Credential {
             contact_key: None,
             created: Timestamp::default(),
             expires: None,
+            invitation: None,
         }
     }
 

@@ -5,6 +5,7 @@ pub(crate) mod credential;
 pub(crate) mod directories;
 pub(crate) mod layouts;
 pub(crate) mod links;
+pub(crate) mod logins;
 pub(crate) mod old_rows;
 mod queries;
 pub(crate) mod scope_index;

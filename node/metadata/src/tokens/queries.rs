@@ -7,7 +7,8 @@ use quorumfs_proto::Sha256;
 
 use super::TokenId;
 use super::credential::Credential;
-use super::tables::MountTokens;
+use super::logins::EndedLogins;
+use super::tables::{Logouts, MountTokens};
 use crate::fault::{Failure, StorageFault};
 use crate::tables::Tokens;
 use crate::view::View;
@@ -57,6 +58,23 @@ impl View {
             Some(job) => Ok(Some(job.contact_key)),
             None => Ok(self.token(id)?.and_then(|token| token.contact_key)),
         }
+    }
+
+    /// Returns the ended logins of `account`.
+    pub fn ended_logins(&self, account: TokenId) -> Result<EndedLogins, StorageFault> {
+        Ok(self.get::<Logouts>(&account)?.unwrap_or_default())
+    }
+
+    /// Returns the remaining tokens of the invitation `id`, oldest first. For that of a user, this reads all
+    /// mount tokens.
+    pub fn invited_tokens(&self, id: TokenId) -> Result<Vec<(TokenId, Credential)>, StorageFault> {
+        if let Some(only) = self.credential(id)?.filter(|token| token.invitation.is_none()) {
+            return Ok(vec![(id, only)]);
+        }
+        let mut tokens = self.mount_credentials()?;
+        tokens.retain(|(_, token)| token.invitation == Some(id));
+        tokens.sort_by_key(|(_, token)| token.created);
+        Ok(tokens)
     }
 
     pub(super) fn api_credential(&self, id: TokenId) -> Result<Option<Credential>, StorageFault> {

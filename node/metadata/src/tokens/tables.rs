@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::layouts::Stored;
 use super::links::Link;
+use super::logins::EndedLogins;
 use super::{ClusterKey, MountToken, TokenId};
 use crate::store::overlay::KeyRange;
 use crate::tables::{Key as _, NumberBlock, Rows as _, ScopeRecord, rows, rows_of_meta};
@@ -40,6 +41,8 @@ rows_of_meta! {
     /// The contact keys of the API tokens in layout 1 that have one, from level 34 on. A row ends with its
     /// token.
     ContactKeys(b"contact_key", TokenId, Sha256),
+    /// By account, from level 43 on. A row ends with its token.
+    Logouts(b"logouts", TokenId, EndedLogins),
     /// By the root of a scope. Absent unless its directory has been deleted or restored.
     ScopeOrigins(b"scope_origin", InodeNumber, ScopeOrigin),
     /// Removed mount tokens that may still have rows in [`Reservations`]. Absent if there are none.

@@ -243,7 +243,10 @@ async fn tidy(calls: &LeaderCalls, earlier: &BTreeSet<NodeId>) -> anyhow::Result
         .invitations
         .iter()
         .find(|(_, old)| old.node.is_none() && old.expires == old.created && rules::is_obsolete(old, now));
-    if let Some((id, _)) = unused {
+    let tokens = unused
+        .map(|(id, _)| context.view().invited_tokens(*id))
+        .transpose()?;
+    if let Some((id, _)) = tokens.as_ref().and_then(|tokens| tokens.last()) {
         // A later step repeats this after a failure.
         if context.view().mount_token(*id).is_some() {
             let _ = mounts::revoke_token(calls, *id).await;

@@ -27,7 +27,8 @@ pub fn read(context: &Context, view: &View) -> Identities {
     if identities.cluster.replace(cluster) != Some(cluster) {
         rules::after_recovery(&mut identities, &context.placement.quorum().awaited());
     }
-    let has_token = |id| view.mount_token(id).is_some() || !matches!(view.has_token(id), Ok(false));
+    let has_token =
+        |id| view.mount_token(id).is_some() || !view.invited_tokens(id).is_ok_and(|tokens| tokens.is_empty());
     identities
         .invitations
         .retain(|id, invitation| invitation.node.is_some() || has_token(*id));

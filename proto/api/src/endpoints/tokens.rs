@@ -158,10 +158,13 @@ endpoints! {
         ],
     }
 
-    /// Logs a browser out by clearing its cookie.
+    /// Logs a browser out by clearing its cookie. A user's login also ends on all nodes.
     LogOut {
         route: Delete "/login",
         requires: Public,
-        statuses: [204 => "The cookie is removed"],
+        statuses: [
+            204 => "The cookie is removed",
+            503 => "The cookie is removed, but a copy of it stays valid",
+        ],
     }
 }

@@ -23,7 +23,7 @@ use crate::store::overlay::KeyRange;
 use crate::tables::{OpenUntilToken, Tokens};
 use crate::tokens::credential::{Credential, TokenReach};
 use crate::tokens::layouts::{Stored, Token};
-use crate::tokens::tables::{Links, MountTokens, RemovedTokens};
+use crate::tokens::tables::{Links, Logouts, MountTokens, RemovedTokens};
 use crate::tokens::{ClusterKey, MountToken, TokenId};
 
 impl RowWriter {
@@ -155,6 +155,17 @@ impl RowWriter {
         Ok(())
     }
 
+    /// Applies [`crate::LogBody::EndLogin`].
+    pub(crate) fn end_login(&mut self, account: TokenId, expires_s: u32) -> Result<(), Failure> {
+        self.require_level(level::LAPTOPS)?;
+        if self.has_token(account)? {
+            let mut ended = self.ended_logins(account)?;
+            ended.insert(expires_s);
+            self.put::<Logouts>(&account, &ended);
+        }
+        Ok(())
+    }
+
     /// Removes an API token with its links.
     pub(crate) fn remove_token(&mut self, id: TokenId) -> Result<(), StorageFault> {
         self.remove::<Tokens>(&id);
@@ -163,6 +174,7 @@ impl RowWriter {
             self.remove::<Links>(&key);
         }
         self.remove_existing::<LastUses>(&id)?;
+        self.remove_existing::<Logouts>(&id)?;
         self.drop_unused_provenance(id)
     }
 
