@@ -16,8 +16,8 @@ use quorumfs_node_cluster::replication::space::SpaceMonitor;
 
 /// Maximum number of steps in a round, which keeps it short for the commands behind it.
 const ROUND_STEPS_MAX: usize = 32;
-/// Number of directory entries that one step counts for quotas, or gives places. Each may change a page of its
-/// own.
+/// Number of directory entries that one step counts for quotas, or gives places. Each may change a page of
+/// its own.
 const COUNTED_ENTRIES_MAX: u32 = 128;
 /// While a disk is full, a removed tree waits for the sessions if this many inodes do. Their rows take about
 /// a MiB.

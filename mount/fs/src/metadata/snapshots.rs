@@ -159,8 +159,8 @@ impl Snapshots {
         Ok(all)
     }
 
-    /// Returns the fate of `then`, an entry of `directory` in a snapshot, unless its `successor` shows that it
-    /// has neither moved nor been deleted.
+    /// Returns the fate of `then`, an entry of `directory` in a snapshot, unless its `successor` shows that
+    /// it has neither moved nor been deleted.
     #[quorumfs_macros::compiled_once]
     pub async fn fate(
         &self,
