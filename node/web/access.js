@@ -15,7 +15,7 @@ import { ApiError, bytes, capitalized, counted, encoded, get, number, permitted,
  * @typedef {import('./snapshots.js').Show} Show
  * @typedef {{ id: string, name: string, scope: string, directory: string, created: string, expires: string?, mount: boolean,
  *   owner: string?, limited: boolean, ready: boolean, missing: boolean, invited: boolean, user: string?, last_use: string?,
- *   upload_bytes_left: number? }} Token
+ *   upload_bytes_left: number?, ended: boolean, out_of_reach: boolean }} Token
  * @typedef {{ id: string, name: string, kind: string, state: string, token: Token?, expires: string }} Invitation
  * @typedef {{ id: string?, names: string[], roles: string[], credentials: { kind: string, name: string }[], last_contact: string?,
  *   fenced: string? }} Machine
@@ -65,6 +65,8 @@ function Directories({ quotas, tokens, show }) {
 /** @param {Token} token */
 function stateOf(token) {
   if (token.expires && new Date(token.expires) < new Date()) return 'expired';
+  if (token.ended) return 'ended';
+  if (token.out_of_reach) return 'out of reach';
   if (token.missing) return 'directory is gone';
   if (token.invited) return 'not joined yet';
   return !token.ready && 'not ready yet';
@@ -74,6 +76,7 @@ function stateOf(token) {
 function Tokens({ tokens, show }) {
   const row = (/** @type {Token} */ token) => {
     const effect = token.mount ? 'Its mounts stop working within seconds, and lose the changes that they have not committed.'
+      : token.ended ? 'The link has ended already, and disappears from this list.'
       : token.scope === 'link' ? 'The link stops working.' : 'Its logins, S3 keys and share links stop working.';
     const revoke = () => show(Revoke, { kind: 'token', item: token, effect });
     return html`<tr key=${token.id}>

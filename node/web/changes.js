@@ -4,6 +4,7 @@
 import { html, useEffect, useRef, useState } from './preact.js';
 import { FormDialog } from './widgets.js';
 import { currentView, inSnapshot, isPast, withNames } from './listing.js';
+import { useLinkWarning } from './share.js';
 import { uploads } from './uploads.js';
 import { bytes, call, counted, decoded, explained, get, number, permitted, ApiError } from './node.js';
 
@@ -68,13 +69,16 @@ export function NewFolder({ onChanged, onClose }) {
 }
 
 export function Rename({ entries: [entry], onChanged, onClose }) {
+  const [warning, requireWarned] = useLinkWarning([entry], 'rename');
   const rename = async form => {
     const name = nameIn(form);
     if (name === entry.name || form.get('name') === entry.name) return;
+    await requireWarned();
     await transfer('MOVE', entry, parentOf(entry.url) + encodeURIComponent(name));
     onChanged(`${entry.name} was renamed to ${name}.`);
   };
-  return html`<${FormDialog} title=${`Rename ${entry.name}`} verb="Rename" action=${rename} onClose=${onClose}><${NameField} label="New name" value=${entry.name} /></${FormDialog}>`;
+  return html`<${FormDialog} title=${`Rename ${entry.name}`} verb="Rename" action=${rename} onClose=${onClose}>
+    <${NameField} label="New name" value=${entry.name} />${warning}</${FormDialog}>`;
 }
 
 /** Describes what `entry` contains at this moment. */
@@ -91,13 +95,14 @@ export function Delete({ entries, onChanged, onClose }) {
   const [sizes, setSizes] = useState(null), shown = entries.slice(0, NAMES_SHOWN);
   useEffect(() => { Promise.all(shown.map(entry => presentSize(entry).catch(() => 'size unknown'))).then(setSizes); }, []);
   const [each, progress] = useEach(entries, onChanged), hasFolders = entries.some(entry => entry.isFolder);
+  const [warning, requireWarned] = useLinkWarning(entries, 'delete');
   const remove = entry => call('DELETE', `/${entry.isFolder ? 'dav' : 'upload'}/${entry.url}`, { keepalive: true });
   const what = entries.length > 1 ? `These items will be deleted${hasFolders ? ', including the contents of folders' : ''}.`
     : hasFolders ? 'The folder and everything in it will be deleted.' : 'The file will be deleted.';
-  return html`<${FormDialog} title=${`Delete ${titled(entries)}?`} verb="Delete" danger action=${() => each(remove, were(entries, 'deleted'))} isWaiting=${!sizes} onClose=${onClose}>
+  return html`<${FormDialog} title=${`Delete ${titled(entries)}?`} verb="Delete" danger action=${() => requireWarned().then(() => each(remove, were(entries, 'deleted')))} isWaiting=${!sizes} onClose=${onClose}>
     <p>${what} <b>Only items that are in a snapshot can be restored</b>, under “Deleted”.</p>
     <ul>${shown.map((entry, at) => html`<li>${entry.name} <span class="soft">(${sizes?.[at] ?? 'counting…'})</span></li>`)}
-      ${entries.length > NAMES_SHOWN && html`<li>and ${number(entries.length - NAMES_SHOWN)} more</li>`}</ul>${progress}</${FormDialog}>`;
+      ${entries.length > NAMES_SHOWN && html`<li>and ${number(entries.length - NAMES_SHOWN)} more</li>`}</ul>${warning}${progress}</${FormDialog}>`;
 }
 
 /** A folder picker. The entries in `without` are not offered. */
@@ -119,14 +124,15 @@ function FolderChoice({ folder, without, onChoice }) {
 
 function Transfer({ verb, done, entries, onChanged, onClose }) {
   const [folder, setFolder] = useState(isPast(entries[0]) ? inSnapshot(entries[0].url).above : currentView().folder), [each, progress] = useEach(entries, onChanged), isCopy = verb === 'Copy';
+  const [warning, requireWarned] = useLinkWarning(isCopy ? [] : entries, 'move');
   const send = async entry => {
     const name = entry.url.split('/').pop();
     if (folder + name !== entry.url) return transfer(verb.toUpperCase(), entry, folder + name);
     if (!isCopy) throw new ApiError(409, { message: `${entry.name} is already in this folder. Choose another folder.` });
     return transfer('COPY', entry, `${folder}Copy%20of%20${name}`);
   };
-  return html`<${FormDialog} title=${`${verb} ${titled(entries)}`} verb=${`${verb} here`} action=${() => each(send, were(entries, done))} onClose=${onClose}>
-    <${FolderChoice} folder=${folder} without=${entries} onChoice=${setFolder} />${progress}${isCopy && html`<${Copies} keepsPolling />`}</${FormDialog}>`;
+  return html`<${FormDialog} title=${`${verb} ${titled(entries)}`} verb=${`${verb} here`} action=${() => requireWarned().then(() => each(send, were(entries, done)))} onClose=${onClose}>
+    <${FolderChoice} folder=${folder} without=${entries} onChoice=${setFolder} />${warning}${progress}${isCopy && html`<${Copies} keepsPolling />`}</${FormDialog}>`;
 }
 export const Move = given => html`<${Transfer} verb="Move" done="moved" ...${given} />`;
 export const Copy = given => html`<${Transfer} verb="Copy" done="copied" ...${given} />`;

@@ -5,6 +5,7 @@ import { Dialog, Link, FormDialog } from './widgets.js';
 import { Copies } from './changes.js';
 import { inSnapshot, isPast, withNames } from './listing.js';
 import { Preview } from './preview.js';
+import { useLinkWarning } from './share.js';
 import { bytes, counted, decoded, explained, get, isAboveFolders, number, permitted, post, time } from './node.js';
 
 const NAME_BYTES_MAX = 255;
@@ -88,7 +89,9 @@ export function Restore({ entries: [entry], onChanged, onClose }) {
   const [keepsBoth, setKeepsBoth] = useState(false);
   const to = keepsBoth ? decoded(url.replace(/[^/]+$/, '')) + beside : null;
   const forecast = useForecast(url, { snapshot, depth, to }, entry.isFolder);
+  const [warning, requireWarned] = useLinkWarning(entry.isFolder && url ? [{ url }] : [], 'restore');
   const restore = async () => {
+    if (!keepsBoth) await requireWarned();
     const done = await post(`/restore/${url}`, { snapshot, depth, to });
     const skipped = done.excluded.length ? ` Skipped (excluded from snapshots): /${done.excluded.join(', /')}.` : '';
     const suspended = (done.public_buckets ?? []).filter(bucket => !bucket.served).map(bucket => ` The public bucket /${bucket.path} is not served; "quorumfs public list" shows why.`).join('');
@@ -102,6 +105,6 @@ export function Restore({ entries: [entry], onChanged, onClose }) {
     ${exists !== false && html`
       <label class="choice"><input type="radio" name="place" checked=${!keepsBoth} onChange=${() => setKeepsBoth(false)} /><span>Replace the current version${entry.isFolder && ' and remove entries added since'}. The replaced version remains available under “Earlier versions”.</span></label>
       ${hasBeside && html`<label class="choice"><input type="radio" name="place" checked=${keepsBoth} onChange=${() => setKeepsBoth(true)} /><span>Keep both, and restore this version as <b>${beside}</b></span></label>`}`}
-    ${entry.isFolder && html`<p role="status">${forecast ?? 'Counting the changes…'}</p>`}
+    ${entry.isFolder && html`<p role="status">${forecast ?? 'Counting the changes…'}</p>`}${!keepsBoth && warning}
     <${Copies} keepsPolling /></${FormDialog}>`;
 }

@@ -13,7 +13,7 @@ import { call, capitalized, counted, parseSize, post, time } from './node.js';
  * @typedef {import('./node.js').ApiError} ApiError
  * @typedef {{ name: string, uid: number, gid: number, groups: string[], home: string, password: string, last_use: string? }} User
  * @typedef {{ name: string, gid: number, directory: string?, members: string[] }} Group
- * @typedef {{ name: string, scope: string, user: string? }} Token
+ * @typedef {{ name: string, scope: string, user: string?, ended: boolean }} Token
  */
 
 /** @type {Record<string, string>} */
@@ -86,7 +86,7 @@ function RemoveUser({ user: { name, home }, users, tokens, onDone, onClose }) {
   };
   return html`<${FormDialog} title=${`Remove ${name}?`} verb="Remove user" danger action=${remove} onClose=${onClose}>
     <p>The password, tokens, S3 keys, share links and mounts of ${name} stop working. The files stay, also those in /${home}.</p>
-    ${links.length > 0 && html`<ul>${links.map(link => html`<li>Link to ${link.name}</li>`)}</ul>
+    ${links.length > 0 && html`<ul>${links.map(link => html`<li>Link to ${link.name}${link.ended && ' (ended)'}</li>`)}</ul>
       <label class="field"><span>Hand the links in common team folders to</span><select name="heir"><option value="">Nobody</option>
         ${users.filter(other => other.name !== name).map(other => html`<option>${other.name}</option>`)}</select></label>`}</${FormDialog}>`;
 }

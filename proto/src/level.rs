@@ -171,6 +171,9 @@ pub const PLACES: u32 = FULL_DISKS;
 /// A login can be ended (`LogBody::EndLogin`, and the `logouts` rows of `meta`), and a path lock ends with
 /// its user. A user's invitation covers several tokens, whose snapshots begin with the user's access.
 pub const LAPTOPS: u32 = FULL_DISKS;
+/// A share link is a name in a directory (`Condition::OnBehalfOf`, and the rows `link_anchor` and
+/// `linked_name` of `meta`). Reaching this level anchors the existing links.
+pub const LINKED_NAMES: u32 = FULL_DISKS;
 /// The level of the previous release. A cluster serves nothing below it, and refuses the nodes that lack it.
 pub const OLDEST: u32 = GROWING_FILES;
 /// The highest level that this version supports.

@@ -53,6 +53,7 @@ pub mod settings_text;
 pub mod snapshot;
 pub mod steady;
 pub mod token_role;
+pub mod trash;
 pub mod upload_modes;
 
 pub use acl::{Acl, AclKind};

@@ -77,6 +77,7 @@ impl Scope {
             | Operation::Require(
                 Condition::Implicit { .. } | Condition::Plain { .. } | Condition::Completing { .. },
             )
+            | Operation::Require(Condition::OnBehalfOf { .. })
             | Operation::SetObject { .. }
             | Operation::Snapshot(_)
             | Operation::AdministerSnapshots(_)

@@ -100,6 +100,7 @@ pub fn of_token(token: &TokenView) -> Credential {
                 token.user.as_deref().unwrap_or_default()
             ),
         ),
+        LINK_SCOPE if token.ended => ("ended share link", format!("quorumfs token revoke {}", token.id)),
         LINK_SCOPE => ("share link", format!("quorumfs token revoke {}", token.id)),
         _ if token.mount => ("mount token", format!("quorumfs token revoke {}", token.id)),
         _ => ("token", format!("quorumfs token revoke {}", token.id)),

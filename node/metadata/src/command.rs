@@ -453,7 +453,8 @@ pub enum LogBody {
         token: Token,
     },
     /// Creates or removes a share link. Fails with [`FsError::NoSpace`] if its issuer has too many, and with
-    /// [`FsError::NotFound`] if that is gone. From [`level::ACTORS`] on.
+    /// [`FsError::NotFound`] if that is gone. From [`level::ACTORS`] on. From [`level::LINKED_NAMES`] on, it
+    /// fails with [`FsError::Stale`] if the link's inode no longer has its path.
     #[display("set the share link {:016x}", id.0)]
     SetLink {
         /// The token on whose behalf the link serves; 0 on a node that requires no credentials.

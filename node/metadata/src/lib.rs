@@ -91,6 +91,7 @@ pub use store::{Batch, MetadataOptions, MetadataStore};
 pub use tables::{ChunkRecord, Position, Replicas, SessionRecord};
 pub use tokens::credential::{Credential, TokenReach};
 pub use tokens::layouts::Token;
+pub use tokens::link_targets::{LinkState, LinkTarget};
 pub use tokens::links::Link;
 pub use tokens::logins::EndedLogins;
 pub use tokens::{ClusterKey, MountToken, TokenId, TokenScope};

@@ -12,6 +12,8 @@ pub(super) const PATH_LOCKS_MAX: usize = if cfg!(test) { 4 } else { 4096 };
 pub(super) const TOKENS_MAX: usize = if cfg!(test) { 3 } else { 10_000 };
 /// Maximum number of share links of one token.
 pub(super) const LINKS_MAX: usize = if cfg!(test) { 3 } else { 10_000 };
+/// Maximum number of rows that the move of a directory into a trash reads to end the share links in it.
+pub(super) const TRASHED_ROWS_MAX: usize = 16_384;
 
 /// How far the deferred changes of confined sessions may exceed a quota: the full queues of eight evicted
 /// mounts.

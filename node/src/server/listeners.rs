@@ -189,6 +189,7 @@ pub async fn serve_http(
 ) -> anyhow::Result<()> {
     let limits = Limits::within(port.connections_max);
     let for_status = node.clone();
+    let for_level = node.clone();
     let for_purge = node.clone();
     let for_backups = node.clone();
     let for_restores = node.clone();
@@ -204,6 +205,7 @@ pub async fn serve_http(
         client: client.clone(),
         // Cannot fail: the status has only numbers, names and lists.
         status: Arc::new(move || serde_json::json!(status::status(&for_status, s3_url.clone()))),
+        feature_level: Arc::new(move || for_level.parts().map_or(0, |parts| parts.context.feature_level())),
         purge_obstacle: Arc::new(move || for_purge.parts()?.omissions.purge_obstacle()),
         backup_facts: Arc::new(move |top| {
             let node = for_backups.clone();

@@ -137,6 +137,12 @@ pub struct TokenView {
     /// For an upload link, the number of bytes that it still accepts.
     #[serde(default)]
     pub upload_bytes_left: Option<u64>,
+    /// Whether a share link has ended, because its file or directory was renamed, moved or deleted.
+    #[serde(default)]
+    pub ended: bool,
+    /// Whether a share link delivers nothing, because a directory above it has left its creator's reach.
+    #[serde(default)]
+    pub out_of_reach: bool,
     /// False while a new mount token does not work yet, because the nodes are counting the files in its
     /// directory.
     pub ready: bool,
@@ -301,8 +307,8 @@ pub struct ShareRequest {
     /// Number of seconds until the link expires: at most a century, and seven days by default.
     #[schema(minimum = 1)]
     pub seconds: Option<u64>,
-    /// Serve whatever has the path. By default, the link follows its file when that moves, and ends when it
-    /// is replaced.
+    /// Serve whatever has the path. By default, the link delivers new versions of its file, and ends when
+    /// that is renamed, moved or deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follow: bool,
     /// A password that visitors must enter too, of at least 8 characters.
@@ -311,6 +317,17 @@ pub struct ShareRequest {
     /// Create an upload link, which accepts this many bytes in all, and shows nothing of its directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upload_bytes: Option<u64>,
+}
+
+/// An entry of a directory that has share links.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct LinkedEntry {
+    /// Its name, percent-encoded.
+    pub name: String,
+    /// The number of links that end if it is renamed, moved or deleted.
+    pub links: u64,
+    /// The number of links to what it contains, which end if it is deleted.
+    pub links_below: u64,
 }
 
 /// What the page of a share link shows.

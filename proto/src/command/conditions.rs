@@ -92,6 +92,11 @@ pub enum Condition {
         /// The expected access ACL, or `None` if the decision did not depend on it.
         acl: Option<AclDigest>,
     },
+    /// Always holds. A node sends the command for one of the WebDAV clients that share its session.
+    OnBehalfOf {
+        /// A number that is the same for all requests of that client.
+        client: u64,
+    },
 }
 
 /// An expected inode, optionally with its content version.

@@ -112,6 +112,7 @@ impl Operation {
             Operation::Require(Condition::Restoring { .. }) => it.since(level::SPACE),
             Operation::Require(Condition::Tenure(_)) => it.since(level::FAILOVER),
             Operation::Require(Condition::Recovering) => it.since(level::CONFLICTS),
+            Operation::Require(Condition::OnBehalfOf { .. }) => it.since(level::LINKED_NAMES),
             Operation::LockPath { .. } => it.grows().since(level::CONDITIONS),
             Operation::Snapshot(action) => it.since(action.level()),
             Operation::AdministerSnapshots(_) => it.since(level::SPACE),

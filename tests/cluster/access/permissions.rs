@@ -5,6 +5,7 @@
 
 mod defaults;
 mod leaks;
+mod links;
 mod over_http;
 mod posix;
 mod users;

@@ -181,6 +181,10 @@ fn files_are_uploaded_found_renamed_and_deleted_in_a_browser() {
     browser.fill("New name", "three.bin");
     browser.click("Rename");
     browser.wait_text("one.bin was renamed to three.bin.");
+    browser.click("Actions for note.txt");
+    browser.click("Rename");
+    browser.wait_text("This ends 1 share link for good.");
+    browser.click("Cancel");
     browser.click("Actions for 50 % & more");
     browser.click("Delete");
     browser.wait_text("The folder and everything in it will be deleted.");

@@ -21,8 +21,8 @@ pub struct ShareArgs {
     /// Time until the link expires, such as 30m, 12h, 7d, 4w or 1y.
     #[arg(long = "expires", value_name = "DURATION", default_value = "7d", value_parser = link_seconds)]
     pub seconds: u64,
-    /// Serve whatever has this path later. By default, the link follows its file when that moves, and ends
-    /// when it is replaced or deleted.
+    /// Serve whatever has this path later. By default, the link delivers new versions of its file, and ends
+    /// when that is renamed, moved or deleted.
     #[arg(long)]
     pub follow: bool,
     /// Let visitors upload this much in all, such as 10GiB. They cannot list, read or replace any file.

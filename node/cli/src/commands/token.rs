@@ -116,6 +116,8 @@ pub enum S3Format {
 /// their positions.
 fn label(token: &TokenView) -> String {
     let state = match token.mount {
+        _ if token.ended => Some("ended"),
+        _ if token.out_of_reach => Some("out of reach"),
         _ if token.missing => Some("directory deleted"),
         true if !token.ready => Some("not ready yet"),
         _ => token.invited.then_some("not joined yet"),

@@ -126,6 +126,7 @@ impl Call {
     /// Returns the conditions for changing `resource`. Fails with 412 if the `If` header is not satisfied.
     pub(super) async fn guard(&self, resource: &Resource) -> Result<Guard, ApiError> {
         let mut guard = Guard::of(&self.headers);
+        guard.client = self.client();
         let Some(value) = self.header("if")? else {
             return Ok(guard);
         };

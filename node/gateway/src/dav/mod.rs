@@ -18,6 +18,7 @@
 //! | `changes` | MKCOL, DELETE, MOVE and COPY |
 
 mod changes;
+mod client;
 mod listing;
 mod locks;
 mod properties;

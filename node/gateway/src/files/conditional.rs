@@ -161,6 +161,8 @@ pub(crate) struct Guard {
     pub(crate) tokens: Vec<LockToken>,
     /// Whether the WebDAV `If` header also has a condition on the file's ETag.
     pub(crate) is_about_version: bool,
+    /// For a WebDAV request, the client of [`Condition::OnBehalfOf`].
+    pub(crate) client: Option<u64>,
 }
 
 /// A name in a directory.
@@ -258,6 +260,7 @@ impl Guard {
     pub(crate) fn of_locks(&self) -> Guard {
         Guard {
             tokens: self.tokens.clone(),
+            client: self.client,
             ..Guard::default()
         }
     }
@@ -274,6 +277,7 @@ impl Guard {
             change,
             tokens: self.tokens.clone(),
         }));
+        required.extend((self.client).map(|client| Operation::Require(Condition::OnBehalfOf { client })));
         Ok(required)
     }
 

@@ -135,6 +135,8 @@ pub struct RestState {
     pub public_buckets: PublicBucketSource,
     /// Returns the name of the user with an ID.
     pub user_name: Arc<dyn Fn(u32) -> Option<String> + Send + Sync>,
+    /// Returns the feature level that this node has applied.
+    pub feature_level: Arc<dyn Fn() -> u32 + Send + Sync>,
     /// The time for which a request waits for a quorum ([`REQUEST_TIMEOUT`]).
     pub request_timeout: Duration,
     /// The timeouts for inactive clients.

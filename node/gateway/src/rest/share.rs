@@ -10,20 +10,18 @@
 mod page;
 mod upload;
 
-use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{Acl, Attributes, FileKind, FsError, InodeNumber, Name};
+use quorumfs_proto::{Acl, Attributes, FileKind, FsError, InodeNumber, Name, trash};
 
 use self::page::is_shared;
 use super::{archive, download};
 use crate::connections::ClientProgress;
-use crate::files::access::{Access, Caller, if_present, if_visible};
-use crate::files::entries::Entries;
-use crate::files::error::{ApiError, CallError, ErrorCode};
+use crate::files::access::{Access, Caller, if_visible};
+use crate::files::error::{ApiError, ErrorCode};
 use crate::files::path::{FilePath, PathError, encode_path, joined};
 use crate::files::{Actor, Gateway, Rights, locate};
 use axum::http::request::Parts;
@@ -37,8 +35,6 @@ pub type Signature = [u8; 16];
 
 /// The bit of the kind that announces an ID.
 const HAS_ID: u8 = 2;
-/// The number of entries among which a link looks for an inode that has moved.
-const SEARCHED_MAX: usize = 100_000;
 
 /// The type of the shared inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -153,13 +149,18 @@ pub fn invalid_link() -> ApiError {
         .hint("check that all of it was copied, or ask its sender for a new one")
 }
 
+/// Creates the 404 for a link whose file or directory is no longer there.
+pub fn link_is_gone() -> ApiError {
+    ErrorCode::NotFound.because("the shared file or directory has been renamed, moved or deleted")
+}
+
 impl Gateway {
     /// Returns the type and the inode of `path`, for a client with `rights` that wants to share it, or to
     /// let others upload into it.
     ///
     /// # Errors
-    /// 400 for the root and for `.snapshots`, 404 if the path does not exist, and 409 if it is neither a file
-    /// nor a directory.
+    /// 400 for the root, `.snapshots` and a trash, 404 if the path does not exist, and 409 if it is
+    /// neither a file nor a directory.
     #[quorumfs_macros::compiled_once]
     pub async fn find_shared(
         &self,
@@ -179,6 +180,11 @@ impl Gateway {
         }
         if !is_reached {
             return Err(access.denial().into());
+        }
+        if trash::contains(path.names().iter().map(Name::as_bytes)) {
+            return Err(ErrorCode::InvalidPath
+                .because("a link cannot share what is in the trash")
+                .hint("move it out of the trash first"));
         }
         let inode = Some(found.inode);
         if is_for_uploads {
@@ -211,7 +217,8 @@ impl Gateway {
         ))
     }
 
-    /// Serves `part` of a verified link whose issuer has `rights`.
+    /// Serves `part` of a verified link whose issuer has `rights`. `share` has the present path, which the
+    /// caller has found to be in the issuer's directory.
     ///
     /// # Errors
     /// Those of a download, without details about other files or the cluster.
@@ -223,9 +230,8 @@ impl Gateway {
         rights: Rights,
         part: Part,
         below: Vec<Name>,
-        request: Request,
+        head: Parts,
     ) -> Result<Response, ApiError> {
-        let (head, _) = request.into_parts();
         let caller = Caller {
             service: self.0.clone(),
             progress: ClientProgress::of(&head, self.0.node.timeouts),
@@ -233,8 +239,7 @@ impl Gateway {
         };
         let served = serve(caller, share, shared, part, below, head).await;
         let response = served.map_err(|error| match error.status {
-            StatusCode::NOT_FOUND | StatusCode::CONFLICT => ErrorCode::NotFound
-                .because("the shared file or directory has been moved, replaced or deleted"),
+            StatusCode::NOT_FOUND | StatusCode::CONFLICT => link_is_gone(),
             StatusCode::FORBIDDEN => {
                 ErrorCode::NotPermitted.because("the link's sender can no longer read this")
             }
@@ -265,11 +270,7 @@ async fn serve(
 ) -> Result<Response, ApiError> {
     let mut access = caller.access().await?;
     let at_path = if_visible(access.resolve(&share.path).await)?;
-    let found = match (at_path, inode) {
-        (Some(found), _) if inode.is_none_or(|inode| inode == found.inode) => Some(found),
-        (_, Some(inode)) if !inode.is_past() => find_moved(&access, inode, &share.path).await?,
-        _ => None,
-    };
+    let found = at_path.filter(|found| inode.is_none_or(|inode| inode == found.inode));
     let kind = match share.kind {
         ShareKind::File => FileKind::File,
         ShareKind::Directory => FileKind::Directory,
@@ -299,39 +300,6 @@ async fn serve(
             download::download_from(access, path, head, download::Description::Shared(found.inode)).await
         }
     }
-}
-
-/// Returns `inode`, which is no longer at `path`, if it is still within reach. Files do not record their
-/// directories, so this searches, beginning near the old place.
-async fn find_moved(
-    access: &Access,
-    inode: InodeNumber,
-    path: &[Name],
-) -> Result<Option<Attributes>, CallError> {
-    let rights = &access.caller.rights;
-    let Some(found) = if_present(access.attributes(inode).await)?.filter(|found| found.links > 0) else {
-        return Ok(None);
-    };
-    let mut left = Vec::new();
-    for depth in rights.home.len()..path.len() {
-        left.extend(if_visible(access.resolve(&path[..depth]).await)?.map(|found| found.inode));
-    }
-    let ancestors = left.clone();
-    let mut count = 0;
-    while let Some(directory) = left.pop() {
-        let mut entries = Entries::of(directory);
-        while let Some(entry) = if_visible(entries.next(access).await)?.flatten() {
-            count += 1;
-            if entry.inode == inode || count == SEARCHED_MAX {
-                let reaches_all = rights.home.is_empty() && !rights.is_restricted();
-                return Ok((entry.inode == inode || reaches_all).then_some(found));
-            }
-            if entry.kind == FileKind::Directory && !ancestors.contains(&entry.inode) {
-                left.push(entry.inode);
-            }
-        }
-    }
-    Ok(None)
 }
 
 /// Returns who may list `folder`. Its owner counts only if nobody else may, because the owner's groups are

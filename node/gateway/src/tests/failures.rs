@@ -93,6 +93,7 @@ async fn without_a_client_the_reason_is_reported() {
         timeouts: ClientTimeouts::default(),
         client,
         status: Arc::new(|| json!({ "writable": false, "reason": REASON })),
+        feature_level: Arc::new(|| quorumfs_proto::level::NEWEST),
         purge_obstacle: Arc::new(|| None),
         user_name: Arc::new(|_| None),
         backup_facts: Arc::new(|_| Box::pin(async { None })),

@@ -101,6 +101,7 @@ fn rest_state(
         timeouts,
         client,
         status: Arc::new(|| json!({ "writable": true, "node": 1 })),
+        feature_level: Arc::new(|| quorumfs_proto::level::NEWEST),
         purge_obstacle: Arc::new(|| None),
         user_name: Arc::new(|_| None),
         backup_facts: Arc::new(|_| Box::pin(async { Some(BackupFacts::default()) })),

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::{Duration, SystemTime};
 
 use axum::Json;
 use axum::extract::{Request, State};
@@ -14,24 +15,24 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{AppendHeaders, IntoResponse as _, Response};
 use quorumfs_api::access::SharedPage;
 use quorumfs_api::endpoints;
-use quorumfs_metadata::{Link, LogBody, TokenId};
+use quorumfs_metadata::{LinkState, LinkTarget, LogBody, TokenId};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::connections::is_navigation;
 use quorumfs_node_gateway::files::Gateway;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::path::decode_names;
 use quorumfs_node_gateway::rest::share::{
-    Inbox, Part, Share, ShareKind, Shared, invalid_link, link_is_full, part_in,
+    Inbox, Part, Share, ShareKind, Shared, invalid_link, link_is_full, link_is_gone, part_in,
 };
 use quorumfs_node_gateway::routes::Routes;
 use quorumfs_node_shared::node::Node;
-use quorumfs_proto::{FsError, Name};
+use quorumfs_proto::{FsError, Name, Timestamp};
 use subtle::ConstantTimeEq as _;
 
 use super::leader::call_leader;
 use super::{blocking, parts, refusal};
 use crate::authorization::Authorizer;
-use crate::authorization::derived::ValidLink;
+use crate::authorization::derived::{ValidLink, reaches};
 use crate::authorization::passwords::Client;
 use crate::authorization::presented::{Basic, cookies};
 use crate::pages;
@@ -40,6 +41,13 @@ pub(super) const PREFIX: &str = "/shared/";
 const COOKIE_NAME: &str = "quorumfs_link";
 /// The least that an upload counts, so that a link cannot create any number of empty files.
 const UPLOAD_BYTES_MIN: u64 = 4096;
+
+/// How long a visitor waits for an editor that has renamed the file. After a plain rename, that wait is in
+/// vain, so it is shorter than what the editor may take.
+const SAVE_TIME: Duration = Duration::from_secs(1);
+const SAVE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The maximum number of attempts to serve a name that is being changed.
+const ATTEMPTS_MAX: usize = 20;
 
 /// The number of upload links whose uploads in progress are added up.
 const UPLOAD_LINKS_MAX: usize = 4096;
@@ -123,7 +131,7 @@ impl Links {
     }
 
     async fn serve(&self, request: Request) -> Result<Response, ApiError> {
-        let (head, body) = request.into_parts();
+        let (head, _) = request.into_parts();
         let (share, valid) = self.admit(&head).await?;
         let part = part_in(head.uri.query())?;
         let is_download = share.kind == ShareKind::File && is_unlocked(&head, &valid);
@@ -140,45 +148,102 @@ impl Links {
                 .await?
                 .map(|cookie| (SET_COOKIE, cookie)),
         );
-        let ValidLink { rights, link, .. } = valid;
         if let Some(id) = share.id {
             let (context, issuer) = (&parts(&self.node)?.context, TokenId(share.issuer));
-            (self.node.sightings()).note_use(context, issuer, Some(TokenId(id)), link.last_use);
+            (self.node.sightings()).note_use(context, issuer, Some(TokenId(id)), valid.link.last_use);
         }
         if share.kind == ShareKind::Upload {
+            if !matches!(part, Some((Part::Listing, _))) {
+                return Err(ErrorCode::NotPermitted
+                    .because("this link only accepts files")
+                    .hint("open it in a browser, or run `curl -T FILE LINK`"));
+            }
+            self.inbox(&share, &valid).await?.ok_or_else(link_is_gone)?;
             let page = SharedPage {
                 kind: "upload",
-                upload_bytes_left: link.upload_bytes_left,
+                upload_bytes_left: valid.link.upload_bytes_left,
                 ..SharedPage::default()
             };
-            return match part {
-                Some((Part::Listing, _)) => Ok((cookie, Json(page)).into_response()),
-                _ => Err(ErrorCode::NotPermitted
-                    .because("this link only accepts files")
-                    .hint("open it in a browser, or run `curl -T FILE LINK`")),
-            };
+            return Ok((cookie, Json(page)).into_response());
         }
-        let shared = Shared {
-            inode: link.inode,
-            readers: link.readers,
-        };
         let (part, below) = part.unwrap_or((Part::Download, Vec::new()));
-        let request = Request::from_parts(head, body);
-        let response = self
-            .gateway
-            .serve_share(share, shared, rights, part, below, request)
-            .await?;
+        let response = self.deliver(&share, &valid, part, &below, &head).await?;
         Ok((cookie, response).into_response())
     }
 
-    /// Returns the present path of the directory of an upload link, unless that was deleted.
-    async fn inbox_path(&self, link: Link) -> Result<Option<Vec<Name>>, ApiError> {
-        let Some(inode) = link.inode else {
-            return Ok(Some(link.path));
-        };
-        let view = parts(&self.node)?.context.view();
-        let path = blocking(move || view.directory_path(inode, &link.path)).await?;
-        path.map_err(|fault| refusal(fault.into()))
+    /// Serves `part` of what the link leads to now.
+    ///
+    /// This node may lag, and a mount may not have committed a change of the name yet. An attempt makes the
+    /// mount do so, and its response counts only if the link turns out to work afterwards.
+    async fn deliver(
+        &self,
+        share: &Share,
+        valid: &ValidLink,
+        part: Part,
+        below: &[Name],
+        head: &Parts,
+    ) -> Result<Response, ApiError> {
+        let mut target = self.target(share, valid).await?;
+        for _ in 0..ATTEMPTS_MAX {
+            let mut served = Err(link_is_gone());
+            if target.state != LinkState::Ended {
+                let present = Share {
+                    path: target.path.clone(),
+                    ..share.clone()
+                };
+                let shared = Shared {
+                    inode: target.inode,
+                    readers: valid.link.readers.clone(),
+                };
+                let rights = valid.rights.clone();
+                served = (self.gateway)
+                    .serve_share(present, shared, rights, part, below.to_vec(), head.clone())
+                    .await;
+            }
+            if target.inode.is_none() || served.as_ref().is_err_and(|error| error.status.is_server_error()) {
+                return served;
+            }
+            self.authorizer.catch_up().await?;
+            let later = self.target(share, valid).await?;
+            match later.state {
+                LinkState::Working if later == target => return served,
+                LinkState::Working if served.is_ok() && target.state == LinkState::Working => return served,
+                LinkState::Working => {}
+                LinkState::Vacant(since) if Timestamp::from(SystemTime::now()) < since.plus(SAVE_TIME) => {
+                    tokio::time::sleep(SAVE_POLL_INTERVAL).await;
+                }
+                // The mount of the editor may still have the rest of the save.
+                LinkState::Vacant(_) if later != target => {}
+                LinkState::Vacant(_) | LinkState::Ended => return Err(link_is_gone()),
+            }
+            target = later;
+        }
+        if target.state == LinkState::Working {
+            return Err(ApiError::unavailable("the shared file keeps changing").hint("try again later"));
+        }
+        Err(link_is_gone())
+    }
+
+    /// Returns the target of a link, as far as this node knows. Out of reach, it counts as ended.
+    async fn target(&self, share: &Share, valid: &ValidLink) -> Result<LinkTarget, ApiError> {
+        let mut target = LinkTarget::as_created(&valid.link, LinkState::Working);
+        if let Some(id) = share.id {
+            let (view, link) = (parts(&self.node)?.context.view(), valid.link.clone());
+            let issuer = TokenId(share.issuer);
+            let found = blocking(move || view.link_target(issuer, TokenId(id), &link));
+            target = found.await?.map_err(refusal)?;
+        }
+        if !reaches(&valid.rights, &target.path) {
+            target.state = LinkState::Ended;
+        }
+        Ok(target)
+    }
+
+    /// Returns the directory of an upload link, unless that has ended.
+    async fn inbox(&self, share: &Share, valid: &ValidLink) -> Result<Option<LinkTarget>, ApiError> {
+        self.authorizer.catch_up().await?;
+        let target = self.target(share, valid).await?;
+        Ok((target.state == LinkState::Working).then_some(target))
     }
 }
 
@@ -205,8 +270,7 @@ async fn upload(State(links): State<Arc<Links>>, request: Request) -> Result<Sta
     let (head, body) = request.into_parts();
     let (share, valid) = links.admit(&head).await?;
     links.unlock(&head, &valid).await?;
-    let ValidLink { rights, link, .. } = valid;
-    let (Some(bytes_left), Some(id)) = (link.upload_bytes_left, share.id) else {
+    let (Some(bytes_left), Some(id)) = (valid.link.upload_bytes_left, share.id) else {
         let allowed = HeaderValue::from_static("GET, HEAD");
         return Err(ErrorCode::MethodNotAllowed
             .because("this link accepts no files")
@@ -215,11 +279,9 @@ async fn upload(State(links): State<Arc<Links>>, request: Request) -> Result<Sta
     let [name] = &decode_names(split(&head).1)?[..] else {
         return Err(ErrorCode::InvalidPath.because("append one file name to the link, without a folder"));
     };
-    let inode = link.inode;
-    let path = links.inbox_path(link).await?;
-    let path = path.filter(|path| rights.top_depth(path) <= path.len() && path.starts_with(&rights.home));
+    let LinkTarget { path, inode, .. } = links.inbox(&share, &valid).await?.ok_or_else(invalid_link)?;
     let inbox = Inbox {
-        path: path.ok_or_else(invalid_link)?,
+        path,
         inode,
         bytes_left,
         in_flight: links
@@ -227,7 +289,10 @@ async fn upload(State(links): State<Arc<Links>>, request: Request) -> Result<Sta
             .get_or_insert_with(&id, || Ok::<_, ApiError>(Arc::default()))?,
     };
     let request = Request::from_parts(head, body);
-    let delivery = links.gateway.receive_shared(inbox, rights, name, request).await?;
+    let delivery = links
+        .gateway
+        .receive_shared(inbox, valid.rights, name, request)
+        .await?;
     // This also ends an upload whose link has been revoked meanwhile.
     let bytes = delivery.bytes().max(bytes_left.clamp(1, UPLOAD_BYTES_MIN));
     let counted = AdminRequest::Commit(LogBody::NoteUse {

@@ -1,31 +1,34 @@
-//! `/shares` creates share links.
+//! `/shares` creates share links, and `/links` tells which entries of a directory have some.
 //!
 //! Invariant: a link has a record that `/tokens` lists and revokes, and it also ends with the token that
 //! issued it. A link from a node that requires no credentials has no such token, and works only on such
 //! nodes.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use super::leader::{call_leader, key_and_view};
+use super::leader::{call_leader, confirmed_view, key_and_view};
 use super::provenance::Creator;
 use super::shared::PREFIX;
+use super::token_views::listed_links;
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::http::request::Parts;
+use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
-use quorumfs_api::access::{NewShare, ShareRequest};
+use quorumfs_api::access::{LinkedEntry, NewShare, ShareRequest};
 use quorumfs_api::endpoints;
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::{Credential, Link, LogBody, TokenId, TokenScope, View};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body_or_none;
+use quorumfs_node_gateway::files::path::encode_path;
 use quorumfs_node_gateway::files::{Gateway, Rights, names_of};
 use quorumfs_node_gateway::rest::share::{Share, ShareKind};
 use quorumfs_node_shared::node::Node;
 use quorumfs_proto::token_role::TokenRole;
-use quorumfs_proto::{FsError, Timestamp};
+use quorumfs_proto::{FsError, Name, Timestamp};
 
 use super::{RequestBody, Urls, parts, refusal, token_store, tokens};
 use crate::authorization::derived::{NO_SECRET, NOBODY, share_signature};
@@ -36,7 +39,35 @@ const SECONDS_DEFAULT: u64 = 7 * 86_400;
 const SECONDS_MAX: u64 = tokens::DAYS_MAX as u64 * 86_400;
 
 pub(super) fn routes() -> super::Routes {
-    super::Routes::default().serve(endpoints::CreateShare::ROUTE, create)
+    super::Routes::default()
+        .serve(endpoints::CreateShare::ROUTE, create)
+        .serve(endpoints::ListLinkedEntries::ROUTE, linked_entries)
+}
+
+/// Serves `ListLinkedEntries`.
+async fn linked_entries(
+    State(node): State<Arc<Node>>,
+    Extension(gateway): Extension<Gateway>,
+    Extension(rights): Extension<Rights>,
+    uri: Uri,
+) -> Result<Json<Vec<LinkedEntry>>, ApiError> {
+    let directory = names_of(&uri)?;
+    gateway.require_listable(rights, &directory).await?;
+    let mut entries = BTreeMap::<Name, LinkedEntry>::new();
+    for (_, link) in listed_links(&node, confirmed_view(parts(&node)?).await?).await? {
+        if let Some([name, below @ ..]) = link.path.strip_prefix(&directory[..])
+            && link.depends_on_name()
+        {
+            let entry = entries.entry(name.clone()).or_default();
+            entry.name = encode_path(name.as_bytes());
+            if below.is_empty() {
+                entry.links += 1;
+            } else {
+                entry.links_below += 1;
+            }
+        }
+    }
+    Ok(Json(entries.into_values().collect()))
 }
 
 /// Serves `CreateShare`.
@@ -114,6 +145,9 @@ async fn create(
             .because("the token has the maximum number of share links")
             .hint("wait until some expire, or revoke them with `quorumfs token revoke`"),
         FsError::NotFound => ErrorCode::TokenRefused.because("the token was revoked"),
+        FsError::Stale => ErrorCode::ChangedMeanwhile
+            .because("another client has just replaced or moved what the link was to share")
+            .hint("create the link again"),
         other => other.into(),
     })?;
     let share = Share {

@@ -1,5 +1,8 @@
 //! Describes tokens, share links and passwords, without their secrets.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use quorumfs_api::access::{LINK_SCOPE, PASSWORD_SCOPE, TokenView};
@@ -7,17 +10,36 @@ use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::backups::Job;
 use quorumfs_metadata::machines::CredentialId;
 use quorumfs_metadata::people::People;
-use quorumfs_metadata::{Credential, Failure, Link, TokenId, TokenReach, View};
+use quorumfs_metadata::{Credential, Failure, Link, LinkState, TokenId, TokenReach, View};
+use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::path::{display, joined};
-use quorumfs_proto::Timestamp;
+use quorumfs_node_shared::node::Node;
+use quorumfs_proto::{Name, Timestamp};
 
 use super::provenance::creators;
+use super::{blocking, refusal};
 use crate::authorization::accounts::has_link;
-use crate::authorization::derived::has_secret;
+use crate::authorization::derived::{has_secret, issuer_rights, reaches};
 use crate::authorization::scope_name;
 
 /// A share link, with its issuer and its ID.
-pub(super) type StoredLink = ((TokenId, TokenId), Link);
+pub(super) type StoredLink = ((TokenId, TokenId), PresentLink);
+
+/// The record of a share link, and what has become of it.
+pub(super) struct PresentLink {
+    record: Link,
+    /// Where it leads now, or where it led at first if it does not work.
+    pub(super) path: Vec<Name>,
+    has_ended: bool,
+    is_out_of_reach: bool,
+}
+
+impl PresentLink {
+    /// Whether it would end if its file or directory left the name.
+    pub(super) fn depends_on_name(&self) -> bool {
+        !self.has_ended && !self.is_out_of_reach && self.record.inode.is_some()
+    }
+}
 
 /// Describes what the record of a token states.
 pub(super) fn token_view(people: &People, id: TokenId, token: &Credential) -> TokenView {
@@ -111,26 +133,66 @@ fn user_of(people: &People, id: TokenId) -> Option<String> {
     people.holder(id).map(|(name, ..)| name.to_string())
 }
 
-/// Returns the share links that have not expired, oldest first.
+/// Returns the share links that have not expired, oldest first. This may scan directories, so it blocks.
 pub(super) fn live_links(view: &View) -> Result<Vec<StoredLink>, Failure> {
     let now = Timestamp::from(SystemTime::now());
-    let mut links = Vec::from_iter(view.links()?);
-    links.retain(|(_, link)| now < link.expires);
-    links.sort_by_key(|(_, link)| link.created);
+    let mut links = Vec::new();
+    for ((issuer, id), record) in view.links()? {
+        if now < record.expires {
+            let target = view.link_target(issuer, id, &record)?;
+            let has_ended = target.state != LinkState::Working;
+            let link = PresentLink {
+                path: if has_ended {
+                    record.path.clone()
+                } else {
+                    target.path
+                },
+                record,
+                has_ended,
+                is_out_of_reach: false,
+            };
+            links.push(((issuer, id), link));
+        }
+    }
+    links.sort_by_key(|(_, link)| link.record.created);
     Ok(links)
 }
 
-pub(super) fn link_view(people: &People, ((issuer, id), link): &StoredLink) -> TokenView {
+/// Like [`live_links`], but marks those that lead beyond their issuer's reach, who must not learn where.
+pub(super) async fn listed_links(node: &Arc<Node>, view: View) -> Result<Vec<StoredLink>, ApiError> {
+    let node = Arc::clone(node);
+    blocking(move || {
+        let mut links = live_links(&view).map_err(refusal)?;
+        let mut issuers = BTreeMap::new();
+        for ((issuer, _), link) in links.iter_mut().filter(|(_, link)| !link.has_ended) {
+            let rights = match issuers.entry(*issuer) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(new) => new.insert(issuer_rights(&node, &view, *issuer)?),
+            };
+            if !rights.as_ref().is_some_and(|rights| reaches(rights, &link.path)) {
+                link.is_out_of_reach = true;
+                link.path.clone_from(&link.record.path);
+            }
+        }
+        Ok(links)
+    })
+    .await?
+}
+
+pub(super) fn link_view(people: &People, ((issuer, id), present): &StoredLink) -> TokenView {
+    let link = &present.record;
     TokenView {
         id: format!("{:016x}", id.0),
-        name: format!("/{}", display(&joined(&link.path))),
+        name: format!("/{}", display(&joined(&present.path))),
         scope: LINK_SCOPE.into(),
-        directory: display(&joined(&link.path)),
+        directory: display(&joined(&present.path)),
         created: rfc3339(link.created),
         expires: Some(rfc3339(link.expires)),
         user: user_of(people, *issuer),
         last_use: link.last_use.map(rfc3339),
         upload_bytes_left: link.upload_bytes_left,
+        ended: present.has_ended,
+        out_of_reach: present.is_out_of_reach,
         ready: true,
         created_by: creators(&link.provenance),
         ..TokenView::default()

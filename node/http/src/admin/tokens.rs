@@ -28,7 +28,7 @@ use quorumfs_runtime::mount_string::MountString;
 use super::leader::{call_leader, confirmed_view, key_and_view};
 use super::provenance::{Creator, creators};
 use super::token_store::{self, APPLY_TIMEOUT};
-use super::token_views::{all_tokens, link_view, live_links, passwords, token_view};
+use super::token_views::{all_tokens, link_view, listed_links, passwords, token_view};
 use super::{RequestBody, Urls, blocking, parts, refusal};
 use crate::authorization::derived::{NO_SECRET, has_secret, s3_secret};
 use crate::authorization::requirement::token_scope;
@@ -67,8 +67,9 @@ async fn list(
     // Commands find a token's ID in this list. Without a majority, an outdated one is better than none.
     let _ = context.catch_up().await;
     let view = context.view();
+    let mut links = listed_links(&node, view.clone()).await?;
     let listed = blocking(move || {
-        let (people, mut links) = (view.people(), live_links(&view)?);
+        let people = view.people();
         let mut all = all_tokens(&view)?;
         match &person {
             None => all.extend(passwords(&view)?),

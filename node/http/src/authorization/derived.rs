@@ -8,6 +8,7 @@
 //!   ends with it.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::http::HeaderMap;
@@ -27,6 +28,7 @@ use super::freshness::REVOCATION_DELAY_MAX;
 use super::own_token::OwnToken;
 use super::requirement::Requirement;
 use super::{Authorizer, Permission, mac, refused, request_token, rights_of, unreadable};
+use quorumfs_node_shared::node::Node;
 use quorumfs_node_shared::token_text::parse_token_id;
 
 /// These prefixes separate the uses of the cluster key. Changing one invalidates the credentials that users
@@ -70,6 +72,23 @@ pub(crate) struct ValidLink {
     pub(crate) unlocked: String,
 }
 
+/// Whether the links of an issuer with `rights` may lead to `path`.
+pub(crate) fn reaches(rights: &Rights, path: &[Name]) -> bool {
+    path.starts_with(&rights.home) && rights.top_depth(path) <= path.len()
+}
+
+/// Returns the rights with which the links of `issuer` are served, unless it has ended.
+pub(crate) fn issuer_rights(
+    node: &Arc<Node>,
+    view: &View,
+    issuer: TokenId,
+) -> Result<Option<Rights>, ApiError> {
+    match view.token(issuer).map_err(unreadable)? {
+        Some(token) => rights_of(node, view, issuer, &token),
+        None => Ok((issuer == NOBODY).then(|| Rights::unchecked(&[]))),
+    }
+}
+
 impl Authorizer {
     /// Returns the cluster key, and a view that is recent enough to look up the token `id`. Mount tokens are
     /// in another table, so they are never found.
@@ -101,7 +120,12 @@ impl Authorizer {
         Ok(token.id)
     }
 
-    /// Checks a share link, except for its password.
+    /// Waits until this node has applied all changes that were acknowledged before the call.
+    pub(crate) async fn catch_up(&self) -> Result<(), ApiError> {
+        self.freshness.require(&self.node, Duration::ZERO).await
+    }
+
+    /// Checks a share link, except for its password, and for what has become of its file.
     pub(crate) async fn admit_link(
         &self,
         share: &Share,
@@ -131,8 +155,6 @@ impl Authorizer {
                 ..Link::default()
             },
         };
-        let read = Requirement::Files(TokenScope::Read, link.path.clone());
-        Permission::new(TokenScope::Read, &rights).require(&read)?;
         let unlocked = hex::encode(mac(&key, [UNLOCK_PURPOSE, signature, &[]]));
         Ok(ValidLink {
             rights,

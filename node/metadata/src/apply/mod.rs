@@ -256,6 +256,9 @@ impl RowWriter {
             self.begin_recount(InodeNumber::ROOT);
         }
         self.begin_places();
+        if reaches(level::LINKED_NAMES) {
+            self.anchor_earlier_links()?;
+        }
         if before < level::AUDITS && level >= level::AUDITS {
             self.initialize_root_times()?;
         }

@@ -32,6 +32,7 @@ use crate::sessions::apply::write_leases::record_write_leases;
 use crate::sessions::deferral::Deferred;
 use crate::simulation::step_limit;
 use crate::tokens::apply::confinement::{require_permitted, require_unshared, restrict_privileges};
+use crate::tokens::apply::linked_names::{Step, settle_links};
 use crate::tokens::apply::scopes::{end_scope, rebind_scopes};
 use crate::unlinked::apply::release_unlinked;
 
@@ -83,12 +84,21 @@ pub(super) fn run(
             continue;
         }
         require_unshared(&mut transaction, operation)?;
-        let result = match transaction.deferral.current() {
+        let deferred = transaction.deferral.current();
+        let result = match deferred {
             Some(deferred) => operate_deferred(&mut transaction, operation, deferred)?,
             None => operate(&mut transaction, operation)?,
         };
         restrict_privileges(&mut transaction, operation)?;
         keep_customized_directory(&mut transaction, operation)?;
+        let step = Step {
+            command,
+            operation,
+            result: &result,
+            deferred,
+            stamp,
+        };
+        settle_links(&mut transaction, &step)?;
         transaction.results.push(result);
     }
     if let Some(recalled) = recalled {

@@ -19,6 +19,7 @@ use crate::sessions::state::SessionState;
 use crate::snapshots::state::SnapshotCatalog;
 use crate::store::overlay::Cell;
 use crate::tables::{ExtentRecord, Meta, Position, Record as _, RowKey, Rows, Table};
+use crate::tokens::linked_directories::LinkedDirectories;
 use crate::tokens::scope_index::ScopeIndex;
 use crate::unlinked::state::UnlinkedState;
 use crate::view::View;
@@ -189,6 +190,10 @@ impl RowWriter {
 
     pub(crate) fn people_mut(&mut self) -> &mut Arc<crate::people::People> {
         &mut self.view.summary.people
+    }
+
+    pub(crate) fn links_mut(&mut self) -> &mut LinkedDirectories {
+        &mut self.view.summary.links
     }
 
     pub(crate) fn objects_mut(&mut self) -> &mut ObjectState {

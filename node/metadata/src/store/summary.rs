@@ -21,6 +21,7 @@ use crate::quotas::state::QuotaState;
 use crate::sessions::state::SessionState;
 use crate::snapshots::state::SnapshotCatalog;
 use crate::tables::{FORMAT, Format, LayoutRow, Meta, MetaRecord, Position, Replicas, ReservedBytes};
+use crate::tokens::linked_directories::LinkedDirectories;
 use crate::tokens::scope_index::ScopeIndex;
 use crate::unlinked::state::UnlinkedState;
 
@@ -54,6 +55,7 @@ pub(crate) struct Summary {
     pub(crate) reserved_bytes: u64,
     pub(crate) backups: BackupState,
     pub(crate) identities: IdentityState,
+    pub(crate) links: LinkedDirectories,
     pub(crate) objects: ObjectState,
     pub(crate) omissions: OmissionIndex,
     pub(crate) people: Arc<People>,
@@ -82,6 +84,7 @@ impl Summary {
             reserved_bytes: layers.get::<ReservedBytes>(&())?.unwrap_or(0),
             backups: BackupState::load(layers)?,
             identities: IdentityState::load(layers)?,
+            links: LinkedDirectories::load(layers)?,
             objects: ObjectState::load(layers)?,
             omissions: OmissionIndex::load(layers)?,
             people: Arc::new(layers.get::<PeopleRow>(&())?.unwrap_or_default()),

@@ -69,6 +69,7 @@ single_layout! {
     crate::backups::Job, Vec<crate::backups::restores::Restore>, crate::Link,
     crate::identities::Identities, crate::identities::Credentials, crate::identities::Provenance,
     Vec<crate::lineage::TermStart>, crate::tokens::logins::EndedLogins,
+    crate::tokens::links::Anchor, crate::tokens::links::LinkedName,
     Vec<crate::machines::Use>, crate::machines::Fence,
     crate::snapshots::retention::RetentionRecord, super::records::LastState,
     quorumfs_proto::layout::LayoutTable, crate::people::People, quorumfs_proto::Timestamp,

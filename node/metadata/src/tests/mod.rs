@@ -36,6 +36,7 @@ mod retained;
 mod rewriting;
 mod scopes;
 mod scripts;
+mod share_links;
 mod shrinking;
 mod signatures;
 mod snapshot_locks;

@@ -325,6 +325,8 @@ pub fn dump(view: &View) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
     dump_table::<crate::quotas::tables::ForeignNames>(view, b"foreign_name", &mut rows);
     dump_table::<crate::objects::tables::PublicBuckets>(view, b"public", &mut rows);
     dump_table::<crate::objects::tables::FormerPublicBuckets>(view, b"former_public", &mut rows);
+    dump_table::<crate::tokens::tables::LinkAnchors>(view, b"link_anchor", &mut rows);
+    dump_table::<crate::tokens::tables::LinkedNames>(view, b"linked_name", &mut rows);
     dump_table::<SessionTokens>(view, b"", &mut rows);
     dump_table::<Reservations>(view, b"", &mut rows);
     dump_table::<SortedDirectories>(view, b"", &mut rows);

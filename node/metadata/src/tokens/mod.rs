@@ -4,6 +4,8 @@ pub(crate) mod apply;
 pub(crate) mod credential;
 pub(crate) mod directories;
 pub(crate) mod layouts;
+pub(crate) mod link_targets;
+pub(crate) mod linked_directories;
 pub(crate) mod links;
 pub(crate) mod logins;
 pub(crate) mod old_rows;

@@ -4,12 +4,12 @@
 use quorumfs_proto::quota::QuotaLimits;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::snapshot::SnapshotId;
-use quorumfs_proto::{InodeNumber, SessionId, Sha256};
+use quorumfs_proto::{InodeNumber, Name, SessionId, Sha256};
 use serde::{Deserialize, Serialize};
 
 use super::layouts::Stored;
-use super::links::Link;
 use super::logins::EndedLogins;
+use super::links::{Anchor, Link, LinkedName};
 use super::{ClusterKey, MountToken, TokenId};
 use crate::store::overlay::KeyRange;
 use crate::tables::{Key as _, NumberBlock, Rows as _, ScopeRecord, rows, rows_of_meta};
@@ -38,6 +38,10 @@ rows_of_meta! {
     LimitedTokens(b"limited_token", TokenId, ()),
     /// The share links, from level 37 on: (issuing token, link). A row ends with its token.
     Links(b"share_link", (TokenId, TokenId), Link),
+    /// The anchors of share links, from level 43 on. A row has the key of its link, and ends with it.
+    LinkAnchors(b"link_anchor", (TokenId, TokenId), Anchor),
+    /// The names that have share links, from level 43 on: (directory, name).
+    LinkedNames(b"linked_name", (InodeNumber, Name), LinkedName),
     /// The contact keys of the API tokens in layout 1 that have one, from level 34 on. A row ends with its
     /// token.
     ContactKeys(b"contact_key", TokenId, Sha256),
@@ -58,6 +62,13 @@ impl Links {
     /// Returns the range of the links of `issuer`.
     pub(crate) fn of(issuer: TokenId) -> KeyRange {
         KeyRange::prefix(&[Links::PREFIX, &issuer.to_key()].concat())
+    }
+}
+
+impl LinkedNames {
+    /// Returns the range of the names in `directory`.
+    pub(crate) fn of(directory: InodeNumber) -> KeyRange {
+        KeyRange::prefix(&[LinkedNames::PREFIX, &directory.to_key()].concat())
     }
 }
 

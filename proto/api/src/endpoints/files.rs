@@ -6,7 +6,7 @@ use super::description::{
 };
 use super::request::Raw;
 use super::route::Route;
-use crate::access::{NewShare, ShareRequest, SharedPage};
+use crate::access::{LinkedEntry, NewShare, ShareRequest, SharedPage};
 use crate::files::{DirectoryQuota, FileEntry, QuotaRequest, QuotaView, Selection, StoredFile, UsageReport};
 use crate::settings::{ClusterSettingsChange, ClusterSettingsView};
 use crate::status::StatusCopy;
@@ -310,7 +310,7 @@ endpoints! {
             400 => "A path is invalid",
             401 => "The password is missing or wrong",
             403 => "The link is invalid or only for uploads, or it or its token was revoked",
-            404 => "The file or directory no longer exists",
+            404 => "The file or directory was renamed, moved or deleted",
             410 => "The link has expired",
             412 => "The file has a different version",
             416 => "The range is outside the file",
@@ -352,7 +352,22 @@ endpoints! {
             201 => "The link",
             400 => "The path or the body is invalid",
             NO_SUCH_PATH,
-            409 => "The path is neither a file nor a directory, or there are too many links",
+            409 => "The path is of another type or has just changed, or there are too many links",
+            NO_LEADER,
+        ],
+    }
+
+    /// Returns the entries of a directory that have working share links, whoever has created those.
+    ListLinkedEntries<'a> {
+        route: Get "/links/{*path}",
+        empty_path: ["", "/"],
+        requires: Path(Read),
+        parameters: { path: &'a [u8] = "The directory; empty for the root" },
+        response: Vec<LinkedEntry>,
+        statuses: [
+            200 => "The entries, sorted by name",
+            400 => "The path is invalid",
+            404 => "The directory does not exist",
             NO_LEADER,
         ],
     }

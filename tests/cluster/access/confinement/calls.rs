@@ -339,6 +339,7 @@ pub fn forbidden(tree: Tree, source: SnapshotId) -> Vec<Operation> {
             owner: ROOT_USER,
             acl: None,
         }),
+        Operation::Require(Condition::OnBehalfOf { client: 1 }),
         Operation::SetDurability(Durability::Close),
         Operation::SortNames(tree.root),
         Operation::Withdraw(Vec::new()),

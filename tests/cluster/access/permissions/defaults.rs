@@ -127,15 +127,15 @@ fn user_restores_a_colleagues_file_as_a_copy() {
 }
 
 #[test]
-fn link_names_an_inode_and_can_be_revoked_alone() {
+fn link_has_its_creators_rights_and_can_be_revoked_alone() {
     let sandbox = Sandbox::light("link-inode");
     let cluster = Cluster::builder(&sandbox).nodes(1).s3().guarded().start();
     let mount = cluster.mount();
     let run = |script| administer(&cluster, &mount, script);
-    run("mkdir -p judge/filed outside; echo first >judge/scan");
+    run("mkdir -p judge/new outside; echo first >judge/new/scan");
     let anna = Client::new(&cluster, (2001, 2100));
     let share = |body| {
-        anna.ask("POST", "/shares/judge/scan", &[], body)
+        anna.ask("POST", "/shares/judge/new/scan", &[], body)
             .expect(&[201])
             .json::<Value>()
     };
@@ -145,15 +145,17 @@ fn link_names_an_inode_and_can_be_revoked_alone() {
     assert!(quorumfs(&cluster, "token list").contains(&text(&revoked, "id")));
     quorumfs(&cluster, &format!("token revoke {}", text(&revoked, "id")));
     fetch(&revoked, 403);
-    run("cd judge; mv scan filed/; echo second >scan");
+    run("cd judge; mv new filed; mkdir new; echo second >new/scan");
     assert_eq!(
         [fetch(&link, 200), fetch(&following, 200)],
         ["first\n", "second\n"]
     );
     run("chmod 600 judge/filed/scan");
     fetch(&link, 403);
-    run("chmod 644 judge/filed/scan; mv judge/filed/scan outside/");
+    run("chmod 644 judge/filed/scan; mv judge/filed outside/");
     fetch(&link, 404);
+    let listed = quorumfs(&cluster, "token list");
+    assert!(listed.contains("/judge/new/scan (out of reach)"), "{listed}");
     quorumfs(&cluster, &format!("token revoke {}", anna.id));
     assert!(!quorumfs(&cluster, "token list").contains(&text(&following, "id")));
 }

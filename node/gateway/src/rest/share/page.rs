@@ -8,7 +8,7 @@ use quorumfs_api::access::{SharedEntry, SharedPage};
 use quorumfs_api::time::rfc3339;
 use quorumfs_proto::key_listing::{UPLOADS_DIRECTORY, is_in_unfinished_upload};
 use quorumfs_proto::permissions::{LIST, READ};
-use quorumfs_proto::{Attributes, FileKind, FsError, Name};
+use quorumfs_proto::{Attributes, FileKind, FsError, Name, trash};
 
 use crate::files::access::{Access, if_present};
 use crate::files::budget::{ENTRY_BYTES, Purpose};
@@ -42,11 +42,13 @@ pub fn part_in(query: Option<&str>) -> Result<Option<(Part, Vec<Name>)>, ApiErro
     Ok(Some((part, decode_names(path)?)))
 }
 
-/// Whether an entry is outside the unfinished S3 uploads. S3 hides those, so their owner would not know that
-/// a link to the bucket includes them. `tar` creates their parent by itself if it also has other files.
+/// Whether an entry is outside the trash and the unfinished S3 uploads. File managers and S3 hide those, so
+/// their owner would not know that a link includes them. `tar` creates the parent of the uploads by itself if
+/// it also has other files.
 pub(super) fn is_shared(path: &[u8], kind: FileKind) -> bool {
     let is_parent = path.rsplit(|byte| *byte == b'/').next() == Some(UPLOADS_DIRECTORY.as_bytes());
-    !(is_in_unfinished_upload(path) || (is_parent && kind == FileKind::Directory))
+    let is_trash = trash::contains(path.split(|byte| *byte == b'/'));
+    !(is_trash || is_in_unfinished_upload(path) || (is_parent && kind == FileKind::Directory))
 }
 
 /// Whether a visitor may see `found`, which is at `path`.

@@ -64,6 +64,7 @@ pub(crate) fn require(
                 && (now.uid, now.gid) == (owner.uid, owner.gid)
                 && acl.is_none_or(|acl| acl == now.acls[0])
         }
+        Condition::OnBehalfOf { .. } => true,
         Condition::Tenure(tenure) => !is_late(transaction, *tenure)?,
         Condition::Version {
             inode,

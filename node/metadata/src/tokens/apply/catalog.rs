@@ -1,5 +1,5 @@
-//! Stores share links and the cluster key, and binds sessions to mount tokens, which do not exist below
-//! [`level::MOUNT_TOKENS`].
+//! Stores the cluster key, and binds sessions to mount tokens, which do not exist below
+//! [`quorumfs_proto::level::MOUNT_TOKENS`].
 //!
 //! Invariant: a session is bound when it is first opened or never, and stays bound until it is forgotten.
 //!
@@ -12,51 +12,13 @@ use quorumfs_proto::{FsError, SessionId, Timestamp};
 use crate::apply::writer::RowWriter;
 use crate::command::{ApplyResult, SessionKey};
 use crate::fault::{Failure, StorageFault};
-use crate::limits::{CONFINED_SESSIONS_MAX, LINKS_MAX, TOKEN_SESSIONS_MAX, level};
+use crate::limits::{CONFINED_SESSIONS_MAX, TOKEN_SESSIONS_MAX};
 use crate::store::overlay::KeyRange;
-use crate::tables::{Chunks, SessionKeys, Sessions, Tokens};
-use crate::tokens::links::Link;
-use crate::tokens::tables::{
-    ClusterKeyRow, Links, RemovedTokens, Reservations, ReservedUntil, SessionTokens,
-};
+use crate::tables::{Chunks, SessionKeys, Sessions};
+use crate::tokens::tables::{ClusterKeyRow, RemovedTokens, Reservations, ReservedUntil, SessionTokens};
 use crate::tokens::{ClusterKey, TokenId};
 
 impl RowWriter {
-    /// Applies [`crate::LogBody::SetLink`]. A new link takes the place of its issuer's expired ones.
-    pub(crate) fn set_link(&mut self, key: (TokenId, TokenId), link: Option<&Link>) -> Result<(), Failure> {
-        self.require_level(level::ACTORS)?;
-        let Some(link) = link else {
-            self.remove_existing::<Links>(&key)?;
-            return Ok(());
-        };
-        let (issuer, _) = key;
-        if issuer != TokenId(0) && !self.contains::<Tokens>(&issuer)? {
-            return Err(FsError::NotFound.into());
-        }
-        let (mut expired, mut count) = (Vec::new(), 0);
-        for row in self.layers.scan::<Links>(Links::of(issuer))? {
-            match row? {
-                (other, known) if known.expires <= self.now => expired.push(other),
-                (other, _) => count += usize::from(other != key),
-            }
-        }
-        if count >= LINKS_MAX {
-            return Err(FsError::NoSpace.into());
-        }
-        for other in expired {
-            self.remove::<Links>(&other);
-        }
-        let created = self.now;
-        self.put::<Links>(
-            &key,
-            &Link {
-                created,
-                ..link.clone()
-            },
-        );
-        Ok(())
-    }
-
     /// Stores the key unless the cluster has one. Replacing it would invalidate every secret that is derived
     /// from it.
     pub(crate) fn ensure_cluster_key(&mut self, cluster_key: ClusterKey) {

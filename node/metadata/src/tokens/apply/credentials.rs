@@ -171,7 +171,7 @@ impl RowWriter {
         self.remove::<Tokens>(&id);
         self.remove_side_rows(id)?;
         for key in self.collect_keys::<Links>(Links::of(id), LINKS_MAX)? {
-            self.remove::<Links>(&key);
+            self.remove_link(key)?;
         }
         self.remove_existing::<LastUses>(&id)?;
         self.remove_existing::<Logouts>(&id)?;

@@ -3,4 +3,6 @@
 mod catalog;
 pub(crate) mod confinement;
 mod credentials;
+pub(crate) mod linked_names;
+mod links;
 pub(crate) mod scopes;
