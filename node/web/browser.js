@@ -7,6 +7,7 @@ import { PAGE_LENGTH, PAGES_MAX, currentView, changedUrl, inSnapshot, isPast, us
 import { Deleted, Restore, Versions } from './past.js';
 import { Gallery, Tile } from './gallery.js';
 import { Icon } from './icons.js';
+import { Privacy, isOwnInTeamFolder, isPrivate } from './privacy.js';
 import { Share } from './share.js';
 import { uploads } from './uploads.js';
 import { bytes, counted, decoded, isAboveFolders, number, permitted, time } from './node.js';
@@ -54,6 +55,7 @@ function Actions({ entries, usage, show }) {
     ${permitted.mayWrite && isPast(entries[0]) && copy}
     ${permitted.mayWrite && !isFixed && !isPast(entries[0]) && html`
       ${entries.length === 1 && html`<button onClick=${() => show(Rename, entries)}>Rename</button>`}
+      ${entries.length === 1 && arePlain && isOwnInTeamFolder(entries[0]) && html`<button onClick=${() => show(Privacy, entries)}>Privacy</button>`}
       <button onClick=${() => show(Move, entries)}>Move</button>
       ${copy}
       <button class="danger" onClick=${() => show(Delete, entries)}>Delete</button>`}`;
@@ -69,7 +71,7 @@ function Entry({ entry, depth, below, isChosen, onChoice, show }) {
     : entry.kind === 'file' ? html`<button class="link" onClick=${() => show(Gallery, [entry])}>${title}</button>`
     : html`${title} <span class="soft">(${entry.kind.replace('_', ' ')})</span>`;
   return html`<tr><td><input type="checkbox" aria-label=${`Select ${entry.name}`} checked=${isChosen} onChange=${onChoice} /></td>
-    <td class="name"><div><${Icon} entry=${entry} />${opened}</div></td>
+    <td class="name"><div><${Icon} entry=${entry} />${opened}${isPrivate(entry) && html` <span class="tag">private</span>`}</div></td>
     <td class="number" title=${below && counted(below.files, 'file')}>${entry.isFolder ? below && bytes(below.bytes) : bytes(entry.size)}</td>
     <td class="number when">${time(entry.mtime)}</td>
     <td class="number when owner" title=${`User ${entry.uid}, group ${entry.gid}, mode ${entry.mode}`}>${ownerOf(entry)}</td>

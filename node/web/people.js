@@ -5,6 +5,7 @@ import { html, useState } from './preact.js';
 import { FormDialog } from './widgets.js';
 import { Issue, Section, numberIn, textIn } from './access-dialogs.js';
 import { Checkbox, Field } from './snapshot-dialogs.js';
+import { OpenFolder } from './privacy.js';
 import { call, capitalized, counted, parseSize, post, time } from './node.js';
 
 /**
@@ -81,11 +82,14 @@ function EditGroups({ user, groups, onDone, onClose }) {
 function RemoveUser({ user: { name, home }, users, tokens, onDone, onClose }) {
   const links = tokens.filter(token => token.scope === 'link' && token.user === name);
   const remove = async (/** @type {FormData} */ form) => {
-    const heir = form.get('heir'), { handed_over: handed } = await (await call('DELETE', `/users/${name}${heir ? `?links_to=${heir}` : ''}`)).json();
-    onDone(`${name} was removed.${heir ? ` ${heir} has taken over ${counted(handed.length, 'link')}.` : ''} If you use Samba, run "smbpasswd -x ${name}" on its server.`);
+    const heir = form.get('heir'), filesTo = form.get('files_to'), query = [heir && `links_to=${heir}`, filesTo && `files_to=${filesTo}`].filter(Boolean).join('&');
+    const { handed_over: handed, files_moved_to: moved } = await (await call('DELETE', `/users/${name}${query && `?${query}`}`)).json();
+    onDone(`${name} was removed.${moved ? ` The home is now /${moved}.` : ''}${heir ? ` ${heir} has taken over ${counted(handed.length, 'link')}.` : ''} If you use Samba, run "smbpasswd -x ${name}" on its server.`);
   };
   return html`<${FormDialog} title=${`Remove ${name}?`} verb="Remove user" danger action=${remove} onClose=${onClose}>
-    <p>The password, tokens, S3 keys, share links and mounts of ${name} stop working. The files stay, also those in /${home}.</p>
+    <p>The password, tokens, S3 keys, share links and mounts of ${name} stop working. The files stay.</p>
+    <label class="field"><span>Move /${home} into the home of</span><select name="files_to"><option value="">Nobody</option>
+      ${users.filter(other => other.name !== name).map(other => html`<option>${other.name}</option>`)}</select></label>
     ${links.length > 0 && html`<ul>${links.map(link => html`<li>Link to ${link.name}${link.ended && ' (ended)'}</li>`)}</ul>
       <label class="field"><span>Hand the links in common team folders to</span><select name="heir"><option value="">Nobody</option>
         ${users.filter(other => other.name !== name).map(other => html`<option>${other.name}</option>`)}</select></label>`}</${FormDialog}>`;
@@ -141,7 +145,8 @@ export function Groups({ groups, show }) {
   const row = (/** @type {Group} */ group) => html`<tr key=${group.name}>
     <td class="name">${group.name}<br /><small>${[group.directory && `/${group.directory}`, ...group.members].filter(Boolean).join(', ')}</small></td>
     <td class="number when">${group.gid}</td>
-    <td><button class="plain" aria-label=${`Remove: ${group.name}`} onClick=${() => show(RemoveGroup, { group })}>Remove</button></td></tr>`;
+    <td class="actions">${group.directory && html`<button class="plain" aria-label=${`Open to the team: ${group.name}`} onClick=${() => show(OpenFolder, { group })}>Open to the team</button>`}
+      <button class="plain" aria-label=${`Remove: ${group.name}`} onClick=${() => show(RemoveGroup, { group })}>Remove</button></td></tr>`;
   return html`<${Section} title="Groups" list=${groups} row=${row} empty="There are no groups." head=${html`<th>Group</th><th class="number when">ID</th>`}>
     <button onClick=${() => show(AddGroup)}>Add a group</button></${Section}>`;
 }

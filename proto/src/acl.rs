@@ -4,6 +4,8 @@
 //! The kernel and [`crate::permissions`] enforce ACLs. This module keeps them consistent with the mode, using
 //! the same rules as local Linux filesystems (`fs/posix_acl.c`).
 
+mod team;
+
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use crate::error::FsError;

@@ -109,6 +109,8 @@ pub struct WriteTerms {
     pub settings: ClusterSettings,
     /// The feature level of the cluster.
     pub level: u32,
+    /// The group ID of the team, if [`crate::rules::team`] applies to the session's changes.
+    pub team: Option<u32>,
 }
 
 /// A granted write lease.

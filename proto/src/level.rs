@@ -174,6 +174,8 @@ pub const LAPTOPS: u32 = FULL_DISKS;
 /// A share link is a name in a directory (`Condition::OnBehalfOf`, and the rows `link_anchor` and
 /// `linked_name` of `meta`). Reaching this level anchors the existing links.
 pub const LINKED_NAMES: u32 = FULL_DISKS;
+/// [`crate::rules::team`] applies to a member's mount of a team's folder.
+pub const TEAM_FOLDERS: u32 = FULL_DISKS;
 /// The level of the previous release. A cluster serves nothing below it, and refuses the nodes that lack it.
 pub const OLDEST: u32 = GROWING_FILES;
 /// The highest level that this version supports.

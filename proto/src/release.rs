@@ -14,6 +14,12 @@ pub fn is_supported(version: Option<&str>) -> bool {
     version.is_some_and(|version| numbers(version).ge(numbers(OLDEST)))
 }
 
+/// Whether a mount of this `version` applies [`crate::rules::team`] to the changes that it defers. `apply`
+/// depends on this.
+pub fn predicts_team_folders(version: Option<&str>) -> bool {
+    version.is_some_and(|version| numbers(version).ge(numbers("0.7.0")))
+}
+
 fn numbers(version: &str) -> impl Iterator<Item = u32> {
     version.split(['.', '-', '+']).map_while(|part| part.parse().ok())
 }

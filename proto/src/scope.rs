@@ -137,6 +137,29 @@ impl Scope {
         }
     }
 
+    /// Like [`Scope::permits`], for a member's mount of a team's folder. [`crate::rules::team`] drops the
+    /// set-ID bits there, because `cp -a` and `mv` would leave a file private if its `chmod` failed.
+    ///
+    /// # Errors
+    /// As for [`Scope::permits`].
+    pub fn permits_member(&self, operation: &Operation) -> Result<(), FsError> {
+        if !crate::rules::team::concerns(operation) {
+            return self.permits(operation);
+        }
+        let mut plain = operation.clone();
+        let mode = match &mut plain {
+            Operation::Create { inode, .. }
+            | Operation::CreateUnlinked { inode }
+            | Operation::CreateDetached { inode, .. } => Some(&mut inode.mode),
+            Operation::SetAttributes { changes, .. } => changes.mode.as_mut(),
+            _ => None,
+        };
+        if let Some(mode) = mode {
+            *mode &= !(SET_USER_ID | SET_GROUP_ID);
+        }
+        self.permits(&plain)
+    }
+
     /// Returns the inode that must be inside a scope for `query`, or `None` if the reply reveals nothing
     /// about files.
     ///

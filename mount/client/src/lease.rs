@@ -173,6 +173,7 @@ impl Lease {
                 defers_appends: grant.defers_appends,
                 settings: ClusterSettings::from(grant.settings.clone()),
                 level: grant.level,
+                team: grant.team,
             };
             state
                 .writes

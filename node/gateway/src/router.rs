@@ -13,7 +13,7 @@ use tower_http::catch_panic::CatchPanicLayer;
 
 use crate::files::error::{self, ApiError, ErrorCode};
 use crate::files::{Gateway, Service, buffered, origin};
-use crate::rest::{archive, download, list, quota, settings, status, upload};
+use crate::rest::{archive, download, list, privacy, quota, settings, status, upload};
 use crate::routes::Routes;
 use crate::s3::publication;
 use crate::{backup, dav, s3, snapshots};
@@ -62,6 +62,7 @@ fn routes() -> Routes<Arc<Service>> {
         .serve(endpoints::ListFiles::ROUTE, list::list)
         .serve(endpoints::GetStatus::ROUTE, status::status)
         .serve(endpoints::ListCopies::ROUTE, status::copies)
+        .serve_up_to(endpoints::SetPrivacy::ROUTE, privacy::set, JSON_BYTES_MAX)
         .serve(endpoints::GetQuota::ROUTE, quota::show)
         .serve_up_to(endpoints::SetQuota::ROUTE, quota::set, JSON_BYTES_MAX)
         .serve(endpoints::RemoveQuota::ROUTE, quota::remove)

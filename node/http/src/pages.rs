@@ -34,7 +34,7 @@ const ASSETS: &[(&str, &str)] = assets! {
     "app.js" "browser.js" "changes.js" "dashboard.js" "gallery.js" "health.js" "icons.js" "listing.js" "node.js"
     "past.js" "preact.js" "preview.js" "style.css" "uploads.js" "uplot.css" "uplot.js" "widgets.js"
     "access.js" "access-dialogs.js" "layout.js" "mounts.js" "share.js" "snapshot-dialogs.js" "snapshots.js"
-    "alerts.js" "guest.js" "login.js" "people.js"
+    "alerts.js" "guest.js" "login.js" "people.js" "privacy.js"
 };
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";

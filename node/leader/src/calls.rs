@@ -103,13 +103,17 @@ impl LeaderCalls {
 
     /// Returns which changes the sender of `request` may defer. When space runs low, this recalls all write
     /// leases while the changes already acknowledged to applications still fit.
-    fn holding(&self, view: &View, request: &CallRequest) -> Holding {
+    fn holding(&self, view: &View, session: SessionId, request: &CallRequest) -> Holding {
         if !self.read_path.space.has_space_for_write_back(0) {
             self.leases.recall_all_writes();
             return Holding::Nothing;
         }
+        let predicts = || {
+            view.team_mount(session)
+                .is_ok_and(|team| team.is_none_or(|team| team.predicts))
+        };
         // The remaining space of a quota is unknown while its usage is being counted.
-        if !request.takes_write_leases || view.counts_for_quotas() {
+        if !request.takes_write_leases || view.counts_for_quotas() || !predicts() {
             Holding::Nothing
         } else if !request.holds_changes {
             Holding::NewFiles
@@ -209,7 +213,7 @@ impl LeaderCalls {
         let mut late = late.map_err(Refusal::unavailable)?;
         let named = ShownInodes::by_refusal(command);
         let locks = command.changed_locks();
-        let holding = self.holding(&self.context.view(), request);
+        let holding = self.holding(&self.context.view(), session, request);
         let wanted = self.record_wanted_writes(session, &mut mutation.command, holding);
         debug!(target: "requests", "proposed: no other session has conflicting deferred changes");
         let mut work = leases.begin_work(session);
@@ -401,6 +405,7 @@ impl LeaderCalls {
             defers_appends: holding == Holding::Appends,
             settings: view.settings().ok()?,
             level: view.feature_level(),
+            team: view.team_mount(session).ok()?.map(|team| team.gid),
         })
     }
 

@@ -790,6 +790,8 @@ pub struct WriteOffer {
     pub settings: ClusterSettings,
     /// See [`quorumfs_proto::lease::WriteTerms::level`].
     pub level: u32,
+    /// See [`quorumfs_proto::lease::WriteTerms::team`].
+    pub team: Option<u32>,
 }
 
 impl WriteOffer {
@@ -813,6 +815,7 @@ impl WriteOffer {
         grant.defers_appends = self.defers_appends;
         grant.settings = self.settings.into();
         grant.level = self.level;
+        grant.team = self.team;
         grant.defers_rewrites = self.settings.is_on(Setting::DeferRewrites);
         grant.next_recall = table.next_recall();
     }

@@ -94,6 +94,7 @@ pub use tokens::layouts::Token;
 pub use tokens::link_targets::{LinkState, LinkTarget};
 pub use tokens::links::Link;
 pub use tokens::logins::EndedLogins;
+pub use tokens::teams::TeamMount;
 pub use tokens::{ClusterKey, MountToken, TokenId, TokenScope};
 pub use unlinked::queries::{Freeing, UnlinkedPage};
 pub use view::View;

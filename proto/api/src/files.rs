@@ -35,6 +35,26 @@ pub struct FileEntry {
     pub path_encoded: Option<String>,
 }
 
+/// Who may use an entry of a team's folder.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PrivacyRequest {
+    /// Whether only its owner may. Otherwise the team gets the owner's permissions.
+    pub private: bool,
+    /// Whether opening a directory also opens the owner's private entries in it.
+    #[serde(default)]
+    pub open_private_contents: bool,
+}
+
+/// The result of changing the permissions in a tree.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct OpenedEntries {
+    /// The number of entries whose permissions have changed.
+    pub changed: u64,
+    /// The number of entries that were left private. The contents of a private directory do not count.
+    pub private: u64,
+}
+
 /// The limits for a directory tree.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

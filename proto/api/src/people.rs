@@ -73,13 +73,26 @@ pub struct PasswordLink {
 pub struct RemovalQuery {
     /// The user who takes over the share links to the folders that both reach.
     pub links_to: Option<String>,
+    /// The user into whose home the home moves.
+    pub files_to: Option<String>,
+}
+
+/// The query of `POST /groups/{name}/open`.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OpeningQuery {
+    /// Whether private entries are opened too.
+    #[serde(default)]
+    pub private: bool,
 }
 
 /// The result of removing a user.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct RemovedUser {
-    /// The path of the home, which stays.
+    /// The path that the home had.
     pub home: String,
+    /// The new path of the home, if it has moved into another user's.
+    pub files_moved_to: Option<String>,
     /// The tokens and share links that have ended.
     pub ended: Vec<TokenView>,
     /// The share links that another user has taken over.

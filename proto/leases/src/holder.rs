@@ -256,6 +256,7 @@ mod tests {
             defers_appends: false,
             settings: Default::default(),
             level: 0,
+            team: None,
         };
         let granted = Vec::from_iter(inodes.iter().map(lease));
         writes.granted(1, &granted, terms, next_recall, now);

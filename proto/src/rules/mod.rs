@@ -12,6 +12,7 @@
 pub mod attributes;
 pub mod names;
 mod rename;
+pub mod team;
 pub mod xattrs;
 
 use crate::command::{NewInode, OpenBySender, Target};

@@ -6,6 +6,7 @@ mod exits;
 mod guests;
 mod laptops;
 mod studio;
+mod teams;
 
 use std::io::{Read as _, Write as _};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -155,6 +155,7 @@ impl Leases {
                 defers_appends: true,
                 settings,
                 level,
+                team: None,
             };
             let granted = [WriteLease { inode, quota: None }];
             own.granted(LEASE_NUMBER, &granted, terms, table.next_recall(), now);

@@ -13,7 +13,7 @@ use quorumfs_proto::limits::FILE_BYTES_MAX;
 use quorumfs_proto::name::CAPABILITY;
 use quorumfs_proto::rules::attributes::stamp;
 use quorumfs_proto::rules::xattrs::{Access, AclDigest, acl, apply_inheritance, inheritance};
-use quorumfs_proto::rules::{Accounting, Entry, Rows};
+use quorumfs_proto::rules::{Accounting, Entry, Rows, team};
 use quorumfs_proto::{
     AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Operation, OperationResult, Outcome,
     Timestamp, XattrName,
@@ -84,6 +84,9 @@ pub(super) fn predict(
     let seen_access = prediction.access_changed_by(operation).ok()?;
     let result = quorumfs_proto::rules::apply(&mut prediction, operation)?.ok()?;
     let default_acl = prediction.inherit(operation, &result, then).ok()?;
+    if let Some(gid) = prediction.known.terms.team {
+        team::follow(&mut prediction, gid, operation, &result).ok()?;
+    }
     let access = prediction.access_changed_by(operation).ok()?;
     if !prediction
         .inodes

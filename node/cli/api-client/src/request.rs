@@ -86,14 +86,16 @@ mod tests {
         assert_eq!(
             target(RemoveUser {
                 name: "anna",
-                links_to: None
+                links_to: None,
+                files_to: None,
             }),
             "/users/anna"
         );
         assert_eq!(
             target(RemoveUser {
                 name: "anna",
-                links_to: Some("b&c=d+e")
+                links_to: Some("b&c=d+e"),
+                files_to: None,
             }),
             "/users/anna?links_to=b%26c%3Dd%2Be"
         );

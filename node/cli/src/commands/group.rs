@@ -1,5 +1,7 @@
 //! `quorumfs group`: adds, lists and removes groups, and changes their members.
 
+mod open;
+
 use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use quorumfs_api::endpoints::{AddGroup, JoinGroup, LeaveGroup, ListGroups, RemoveGroup};
@@ -32,6 +34,8 @@ pub enum GroupAction {
     Join(Membership),
     /// Take a user out of a group. That ends the user's mounts of its folder, and the share links there.
     Leave(Membership),
+    /// Let the team change the files that are in its folder, such as those from an earlier server.
+    Open(open::Opening),
     /// Remove a group, which all members leave. The files stay.
     Remove {
         /// The group.
@@ -89,6 +93,7 @@ pub fn run(node: &Node, action: Option<&GroupAction>, json: bool) -> anyhow::Res
             node.call(LeaveGroup { name: group, user })?;
             say_aside!("if you use Samba, run `gpasswd -d {user} {group}; pkill -u {user}` on its server");
         }
+        GroupAction::Open(opening) => open::run(node, opening, json)?,
         GroupAction::Remove { name } => {
             node.call(RemoveGroup { name })?;
             say_aside!(

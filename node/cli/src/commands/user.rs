@@ -58,6 +58,9 @@ pub enum UserAction {
         /// Hand the share links in common team folders to this user, so that they keep working.
         #[arg(long, value_name = "USER", value_parser = account_name)]
         links_to: Option<String>,
+        /// Move the home into that of this user, who then owns its files.
+        #[arg(long, value_name = "USER", value_parser = account_name)]
+        files_to: Option<String>,
         /// Do not ask before share links end.
         #[arg(long, short)]
         yes: bool,
@@ -111,13 +114,19 @@ pub fn run(node: &Node, action: Option<&UserAction>, json: bool) -> anyhow::Resu
             }
             present(&link, json, |link| show_link(&link))
         }
-        UserAction::Remove { name, links_to, yes } => {
+        UserAction::Remove {
+            name,
+            links_to,
+            files_to,
+            yes,
+        } => {
             if links_to.is_none() && !yes && std::io::stdin().is_terminal() {
                 confirm_end_of_links(node, name)?;
             }
             let removed = node.reply(RemoveUser {
                 name,
                 links_to: links_to.as_deref(),
+                files_to: files_to.as_deref(),
             })?;
             present(&removed, json, |removed| report_removal(name, &removed))
         }
@@ -159,10 +168,14 @@ fn confirm_end_of_links(node: &Node, name: &str) -> anyhow::Result<()> {
 }
 
 fn report_removal(name: &str, removed: &RemovedUser) {
-    say!(
-        "{name} is removed. The files stay, also those in /{}.",
-        printable(&removed.home)
-    );
+    let home = printable(&removed.home);
+    match &removed.files_moved_to {
+        Some(path) => say!(
+            "{name} is removed. The files of /{home} are now in /{}.",
+            printable(path)
+        ),
+        None => say!("{name} is removed. The files stay, also those in /{home}."),
+    }
     for (heading, tokens) in [("Ended:", &removed.ended), ("Handed over:", &removed.handed_over)] {
         if !tokens.is_empty() {
             say!("{heading}{}", lines(tokens));

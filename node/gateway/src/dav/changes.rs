@@ -1,5 +1,5 @@
-//! MKCOL, DELETE, MOVE and COPY. Each of the first three is a single atomic command, regardless of the size
-//! of the directory, unless a checked user removes a tree.
+//! MKCOL, DELETE and COPY, and the headers of MOVE. Each of the first two is a single atomic command,
+//! regardless of the size of the directory, unless a checked user removes a tree.
 //!
 //! COPY transfers no file data: the copy shares the source's chunks, so a tree takes a few commands per
 //! hundred files. The copy is built detached from the namespace and linked in by the last command. It
@@ -15,11 +15,10 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use quorumfs_api::files::{MODE_HEADER, OWNER_HEADER};
 use quorumfs_fs::{Destination, Detached, NewFile};
-use quorumfs_proto::command::{
-    AttributeChanges, IfExists, NewInode, NewKind, OpenBySender, RenameMode, SetTime, Target,
-};
+use quorumfs_proto::command::{AttributeChanges, IfExists, NewInode, NewKind, SetTime, Target};
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::query::DirectoryEntry;
+use quorumfs_proto::rules::team::Permissions;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::upload_modes::{TEAM_UMASK, mode_of_copy};
 use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, Name, Operation, Outcome};
@@ -39,6 +38,9 @@ use crate::files::entries::Entries;
 use crate::files::error::{ApiError, CallError, ErrorCode};
 use crate::files::locate::display_names;
 use crate::files::omitted::{Omitted, would_lose_excluded};
+use crate::files::originals::Originals;
+use crate::files::teams::{Arrival, acl_among, replace_acls};
+use crate::files::tree_permissions::to_the_end;
 use crate::rest::upload::client_mode;
 use quorumfs_proto::permissions::READ;
 
@@ -50,11 +52,21 @@ pub(super) enum Transfer {
 
 /// The source and destination of a MOVE or COPY, which are resolved again for each attempt.
 #[derive(Clone, Debug)]
-struct SourceAndDestination {
-    from: Resource,
-    to: Resource,
+pub(super) struct SourceAndDestination {
+    pub(super) from: Resource,
+    pub(super) to: Resource,
     /// Whether an existing destination may be replaced.
-    may_replace: bool,
+    pub(super) may_replace: bool,
+}
+
+/// What a copy keeps of its source, besides the data and the `user.` attributes.
+pub(super) enum Keeping {
+    /// The permissions and the ACLs, but not the owner.
+    Permissions,
+    /// What the folder leaves of them into which a person puts it.
+    Adapted(Arrival),
+    /// All that a rename would keep.
+    Everything,
 }
 
 impl Call {
@@ -79,7 +91,7 @@ impl Call {
         let required = guard.requirements(&entry, PathUse::Adds)?;
         let made = self
             .access
-            .create(&parent, entry.name(), NewKind::Directory, mode, required);
+            .create(&parent, &entry.path, NewKind::Directory, mode, required);
         match fs_result(made.await)? {
             Ok(made) => Ok((
                 StatusCode::CREATED,
@@ -169,84 +181,60 @@ impl Call {
         })
     }
 
-    /// Performs the move. Returns `true` if the destination did not exist before.
-    async fn move_to(self, mut paths: SourceAndDestination) -> Result<bool, ApiError> {
-        for _ in 0..ATTEMPTS_MAX {
-            let source = paths.from.of_any_kind()?;
-            let (from, _) = self.entry(&paths.from).await?;
-            let (into, _) = self.destination_entry(&paths).await?;
-            let guard = self.guard(&paths.from).await?;
-            let mut operations = guard.requirements(&from, PathUse::Removes)?;
-            operations.extend(requirements_of_destination(&guard, &into)?);
-            let mut mode = RenameMode::NoReplace;
-            match &into.found {
-                None => {}
-                // Both names are hard links to the same file, so a plain rename would keep both.
-                Some(found) if found.inode == source.inode => operations.push(into.removal()),
-                // Replace by rename, so that the name is never missing, even within the command.
-                Some(found) if found.kind != FileKind::Directory && source.kind != FileKind::Directory => {
-                    mode = RenameMode::Replace;
-                }
-                Some(_) => operations.push(into.removal()),
-            }
-            operations.push(Operation::Rename {
-                from_parent: Target::Inode(from.parent),
-                from_name: from.name(),
-                to_parent: Target::Inode(into.parent),
-                to_name: into.name(),
-                mode,
-                held: OpenBySender::Yes,
-            });
-            match fs_result(self.access.apply(operations).await)? {
-                Ok(_) => return Ok(into.found.is_none()),
-                // Do not fall back to copy and delete, which could lose concurrent writes to the source.
-                Err(FsError::CrossesQuota) => {
-                    let message = "a directory cannot be moved across a quota boundary, or out of a directory that is excluded from snapshots";
-                    return Err(ErrorCode::CrossesQuota
-                        .because(message)
-                        .hint("copy the directory, then delete the original"));
-                }
-                Err(other) if is_outdated(other) => self.resolve_again(&mut paths).await?,
-                Err(other) => return Err(other.into()),
-            }
-        }
-        Err(changed_each_time())
-    }
-
     /// Performs the copy. Returns `true` if the destination did not exist before.
     async fn copy(self, paths: SourceAndDestination, depth: Depth) -> Result<bool, ApiError> {
+        let keeping = self.keeping_of_copy(&paths).await?;
+        to_the_end(self.copy_as(paths, depth, keeping, None)).await
+    }
+
+    pub(super) async fn keeping_of_copy(&self, paths: &SourceAndDestination) -> Result<Keeping, ApiError> {
+        if self.access.caller.rights.reach.is_none() {
+            return Ok(Keeping::Permissions);
+        }
+        let (_, parent) = self.entry(&paths.to).await?;
+        let arrival = Arrival::of(&self.access, &paths.from.names, &paths.to.names, &parent).await?;
+        Ok(arrival.map_or(Keeping::Permissions, Keeping::Adapted))
+    }
+
+    /// Like [`Call::copy`], in the present task. A move has what is copied recorded in `originals`.
+    pub(super) async fn copy_as(
+        self,
+        paths: SourceAndDestination,
+        depth: Depth,
+        keeping: Keeping,
+        originals: Option<Originals>,
+    ) -> Result<bool, ApiError> {
         let listed = self.access.caller.service.copies.begin(
             &self.access.caller.rights,
             &paths.from.names,
             &paths.to.names,
         )?;
-        // Use a separate task, so that the copy continues if the client disconnects.
-        let copied = quorumfs_runtime::spawn(async move {
-            let source = paths.from.existing()?.clone();
-            self.access.require(&source, READ).await?;
-            let (into, parent) = self.destination_entry(&paths).await?;
-            self.access
-                .decide(&[into.linking(Target::Created(0), IfExists::Refuse)])
-                .await?;
-            let default_acl = self.access.default_acl(&parent).await?;
-            let running = Running {
-                owner: self.access.owner_in(&parent),
-                is_for_team: self.access.umask_in(&parent).await? == TEAM_UMASK,
-                filling: self.access.clone().building(),
-                call: self,
-                listed,
-                parent: parent.inode,
-                default_acl,
-            };
-            running.run(source, paths, depth).await
-        });
-        copied
-            .await
-            .map_err(|error| ApiError::internal(format!("a copy failed: {error}")))?
+        let source = paths.from.of_any_kind()?.clone();
+        self.access.require(&source, READ).await?;
+        let (into, parent) = self.destination_entry(&paths).await?;
+        self.access
+            .decide(&[into.linking(Target::Created(0), IfExists::Refuse)])
+            .await?;
+        let default_acl = self.access.default_acl(&parent).await?;
+        let running = Running {
+            owner: self.access.owner_in(&parent),
+            is_for_team: self.access.umask_in(&parent).await? == TEAM_UMASK,
+            filling: self.access.clone().building(),
+            call: self,
+            listed,
+            parent: parent.inode,
+            default_acl,
+            keeping,
+            originals,
+        };
+        Box::pin(running.run(source, paths, depth)).await
     }
 
     /// Returns the destination and its parent. Fails with 412 if it exists and must not be overwritten.
-    async fn destination_entry(&self, paths: &SourceAndDestination) -> Result<(Entry, Attributes), ApiError> {
+    pub(super) async fn destination_entry(
+        &self,
+        paths: &SourceAndDestination,
+    ) -> Result<(Entry, Attributes), ApiError> {
         let (into, parent) = self.entry(&paths.to).await?;
         if into.found.is_some() && !paths.may_replace {
             let message = format!("'{}' already exists", display_names(&into.path));
@@ -259,7 +247,7 @@ impl Call {
         }
     }
 
-    async fn resolve_again(&self, paths: &mut SourceAndDestination) -> Result<(), ApiError> {
+    pub(super) async fn resolve_again(&self, paths: &mut SourceAndDestination) -> Result<(), ApiError> {
         paths.from = self.resource(std::mem::take(&mut paths.from.names)).await?;
         paths.to = self.resource(std::mem::take(&mut paths.to.names)).await?;
         Ok(())
@@ -299,6 +287,8 @@ struct Running {
     is_for_team: bool,
     /// The default ACL of `parent`.
     default_acl: Option<Acl>,
+    keeping: Keeping,
+    originals: Option<Originals>,
 }
 
 /// A copy that has no name yet.
@@ -390,11 +380,12 @@ impl Running {
     /// Copies one consistent version of a file, retrying if it is modified.
     async fn copy_file(&self, source: &Attributes) -> Result<Unnamed, ApiError> {
         let access = &self.call.access;
+        let NewInode { mode, uid, gid, .. } = self.new_inode(NewKind::File, source);
         let new = NewFile {
-            mode: mode_of_copy(source.mode, self.is_for_team),
+            mode,
             umask: 0,
-            uid: self.owner.uid,
-            gid: self.owner.gid,
+            uid,
+            gid,
         };
         for _ in 0..ATTEMPTS_MAX {
             let file = access.create_unnamed(new, Vec::new()).await?;
@@ -403,20 +394,41 @@ impl Running {
             share_range(access, source.inode, 0..before.size, copy).await?;
             let xattrs = access.xattrs(&before).await?;
             // Linking sets the mode, which must not widen the mask of the source's own ACL.
-            let mode = match self.inherited_acl(&before, &xattrs, AclKind::Access) {
-                Some(list) => list.merged_into(new.mode),
-                None if has_acl(&xattrs, AclKind::Access) => source.mode & 0o777,
-                None => new.mode,
+            let mode = match (
+                &self.keeping,
+                self.inherited_acl(&before, &xattrs, AclKind::Access),
+            ) {
+                (Keeping::Adapted(arrival), _) => self.adapted(arrival, &before, &xattrs).mode,
+                (Keeping::Everything, _) => before.mode,
+                (_, Some(list)) => list.merged_into(new.mode),
+                (_, None) if has_acl(&xattrs, AclKind::Access) => source.mode & 0o777,
+                (_, None) => new.mode,
             };
             self.set_xattrs(&before, xattrs, copy).await?;
             if access.attributes(source.inode).await?.content_version == before.content_version {
                 self.listed.count(1, 0);
+                self.note_original(&before, copy);
                 return Ok(Unnamed::File(file, NewFile { mode, ..new }));
             }
         }
         Err(ApiError::unavailable(
             "the file kept changing while it was being copied",
         ))
+    }
+
+    fn note_original(&self, source: &Attributes, copy: InodeNumber) {
+        if let Some(originals) = &self.originals {
+            originals.note(source, copy);
+        }
+    }
+
+    /// Returns the permissions with which the copy of `source`, which has `xattrs`, arrives in a folder.
+    fn adapted(&self, arrival: &Arrival, source: &Attributes, xattrs: &Xattrs) -> Permissions {
+        let [access, default] = [AclKind::Access, AclKind::Default].map(|kind| acl_among(xattrs, kind));
+        arrival.adapt(Permissions {
+            owner: self.owner,
+            ..Permissions::of(source, access, default)
+        })
     }
 
     /// Returns the ACL that a copy inherits from the destination directory, unless `source` has its own among
@@ -438,7 +450,12 @@ impl Running {
         };
         let (_, mut made) = self.call.access.apply_detached(vec![create]).await?;
         let tree = made.pop().ok_or(FsError::Io)?;
+        // A setgid parent has passed on its group.
+        if let Some(restoring) = self.final_attributes(source, Target::Inode(tree.inode)) {
+            self.apply(vec![restoring]).await?;
+        }
         self.copy_xattrs(source, tree.inode).await?;
+        self.note_original(source, tree.inode);
         self.listed.count(1, 0);
         if depth == Depth::Infinity {
             self.fill_tree(Directory::new(tree.inode, source, None)).await?;
@@ -480,6 +497,7 @@ impl Running {
         self.listed.count(made.len() as u64, bytes);
         for (index, source) in made {
             let copy = self.finish_copy(&source, &outcome, index).await?;
+            self.note_original(&source, copy);
             if source.kind == FileKind::Directory {
                 left.push(Directory::new(copy, &source, None));
             }
@@ -488,8 +506,7 @@ impl Running {
     }
 }
 
-/// A copy keeps the permissions, the ACLs and the `user.` extended attributes. A file also keeps its
-/// modification time.
+/// [`Keeping`] decides about a copy's permissions. A file also keeps its modification time.
 impl Copier for Running {
     type Error = ApiError;
 
@@ -524,24 +541,44 @@ impl Copier for Running {
     }
 
     fn new_inode(&self, kind: NewKind, source: &Attributes) -> NewInode {
-        NewInode {
-            kind,
-            mode: mode_of_copy(source.mode, self.is_for_team),
-            uid: self.owner.uid,
-            gid: self.owner.gid,
-        }
+        let Permissions { mode, owner, .. } = match &self.keeping {
+            Keeping::Permissions => Permissions {
+                mode: mode_of_copy(source.mode, self.is_for_team),
+                owner: self.owner,
+                ..Permissions::of(source, None, None)
+            },
+            // The ACLs follow while the copy has no name, and correct the mode.
+            Keeping::Adapted(arrival) => self.adapted(arrival, source, &Vec::new()),
+            Keeping::Everything => Permissions::of(source, None, None),
+        };
+        let Owner { uid, gid } = owner;
+        NewInode { kind, mode, uid, gid }
     }
 
     fn final_attributes(&self, source: &Attributes, copy: Target) -> Option<Operation> {
+        let keeps_all = matches!(self.keeping, Keeping::Everything);
         let changes = AttributeChanges {
+            mode: (keeps_all && source.kind != FileKind::Symlink).then_some(source.mode),
+            gid: keeps_all.then_some(source.gid),
             mtime: Some(SetTime::At(source.mtime)),
             ..AttributeChanges::default()
         };
-        (source.kind == FileKind::File).then_some(Operation::SetAttributes { inode: copy, changes })
+        (keeps_all || source.kind == FileKind::File)
+            .then_some(Operation::SetAttributes { inode: copy, changes })
     }
 
     fn select_xattrs(&self, source: &Attributes, xattrs: &mut Xattrs) {
+        if matches!(self.keeping, Keeping::Everything) {
+            return;
+        }
         xattrs.retain(|(name, _)| is_unprivileged_xattr(name));
+        if let Keeping::Adapted(arrival) = &self.keeping {
+            let adapted = self.adapted(arrival, source, xattrs);
+            if source.xattr_count > 0 || adapted.access.is_some() || adapted.default.is_some() {
+                replace_acls(xattrs, &adapted);
+            }
+            return;
+        }
         for kind in [AclKind::Default, AclKind::Access] {
             let inherited = self.inherited_acl(source, xattrs, kind);
             xattrs.extend(inherited.map(|list| (kind.name(), list.encode())));
@@ -560,7 +597,7 @@ fn removed_meanwhile(what: &str) -> ApiError {
 }
 
 /// Returns the lock conditions for the destination. HTTP preconditions apply only to the source.
-fn requirements_of_destination(guard: &Guard, into: &Entry) -> Result<Vec<Operation>, ApiError> {
+pub(super) fn requirements_of_destination(guard: &Guard, into: &Entry) -> Result<Vec<Operation>, ApiError> {
     let change = if into.found.is_some() {
         PathUse::Replaces
     } else {

@@ -239,7 +239,7 @@ impl Call {
                     then.push(take);
                     let made = self
                         .access
-                        .create(&parent, entry.name(), NewKind::File, None, then);
+                        .create(&parent, &entry.path, NewKind::File, None, then);
                     fs_result(made.await)?.map(|_| StatusCode::CREATED)
                 }
             };

@@ -3,8 +3,8 @@
 //!
 //! Each modifying method takes effect through a single command, so it is atomic even if a node or the client
 //! fails. Its preconditions and lock checks are part of that command; see
-//! [`crate::files::conditional::Guard`]. The exception is a tree that a checked user removes, which goes
-//! entry by entry.
+//! [`crate::files::conditional::Guard`]. The exceptions go entry by entry: a tree that a checked user
+//! removes, and a move into another folder or across a quota boundary.
 //!
 //! GET and PUT reuse the handlers of `/download/` and `/upload/`. Symbolic links are hidden, because a client
 //! would resolve them on its own machine. A new entry gets the same owner as an upload.
@@ -15,12 +15,14 @@
 //! | `listing` | PROPFIND, and HTML indexes for browsers |
 //! | `properties` | live and dead properties, and PROPPATCH |
 //! | `locks` | LOCK, UNLOCK and the `If` header |
-//! | `changes` | MKCOL, DELETE, MOVE and COPY |
+//! | `changes` | MKCOL, DELETE and COPY |
+//! | `moves` | MOVE |
 
 mod changes;
 mod client;
 mod listing;
 mod locks;
+mod moves;
 mod properties;
 mod resource;
 pub mod syntax;

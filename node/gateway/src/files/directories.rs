@@ -197,13 +197,7 @@ async fn provide(
         let is_last = existing + 1 == path.len();
         access.caller.rights.owner = owner.filter(|_| is_last);
         let mode = is_last.then_some(CLOSED_MODE);
-        let made = access.create(
-            &nearest,
-            path[existing].clone(),
-            NewKind::Directory,
-            mode,
-            Vec::new(),
-        );
+        let made = access.create(&nearest, &path[..=existing], NewKind::Directory, mode, Vec::new());
         if let Some(made) = unless_outdated(made.await)?.filter(|_| is_last) {
             return Ok((made, true));
         }

@@ -20,13 +20,17 @@ pub(crate) mod locate;
 pub(crate) mod media;
 pub(crate) mod omitted;
 pub mod origin;
+pub(crate) mod originals;
 pub(crate) mod pairs;
 pub(crate) mod range;
 mod rights;
 mod sorted_keys;
 pub(crate) mod store;
 pub(crate) mod tar_head;
+pub(crate) mod teams;
 pub mod times;
+pub(crate) mod tree_pages;
+pub(crate) mod tree_permissions;
 pub(crate) mod upload_body;
 mod upload_order;
 mod upload_turns;
@@ -59,6 +63,7 @@ use upload_turns::UploadTurns;
 pub use access::{MountCertificate, Unprivileged};
 pub use quorumfs_api::path;
 pub use rights::{Actor, Reach, Rights, Validity};
+pub use tree_permissions::PrivateEntries;
 
 /// Default time for which a request waits for a quorum.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

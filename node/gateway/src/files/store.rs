@@ -34,6 +34,7 @@ use super::conditional::{Entry, Guard, Version, unchanged};
 use super::error::{ApiError, ErrorCode};
 use super::locate::{self, Directory, display_names};
 use super::path::FilePath;
+use super::teams::{adapt_directories, adapt_file};
 use super::upload_body::{Piece, UploadBody};
 use super::upload_order::{LastUpload, is_later};
 
@@ -299,7 +300,7 @@ impl Upload {
         directory: &Attributes,
         missing: Vec<Name>,
         existing: Option<Attributes>,
-        default_acl: Option<Acl>,
+        mut default_acl: Option<Acl>,
     ) -> Result<Target, ApiError> {
         self.access
             .require_home(self.path.names().len() - 1 - missing.len())?;
@@ -337,6 +338,18 @@ impl Upload {
             new_file.mode = access.merged_into(FILE_MODE);
             attributes.push((AclKind::Access.name(), access.encode()));
         }
+        let mut new_directory = NewFile {
+            mode: DIRECTORY_MODE,
+            umask,
+            ..new_file
+        };
+        if let Some(team) = self.access.caller.rights.team_at(self.path.names()) {
+            adapt_directories(team, directory, &mut new_directory, &mut default_acl);
+            // Replacing a colleague's file changes no permissions.
+            if new_file.uid == uid {
+                adapt_file(team, &mut new_file, &mut attributes);
+            }
+        }
         let entry = Entry {
             path: self.path.names().to_vec(),
             parent: directory.inode,
@@ -346,11 +359,7 @@ impl Upload {
         let destination = Destination {
             directory: directory.inode,
             missing,
-            new_directory: NewFile {
-                mode: DIRECTORY_MODE,
-                umask,
-                ..new_file
-            },
+            new_directory,
             default_acl: if is_new { default_acl } else { None },
             name: entry.name(),
             attributes,

@@ -32,6 +32,7 @@
 pub(crate) mod archive;
 pub(crate) mod download;
 pub mod list;
+pub(crate) mod privacy;
 pub(crate) mod quota;
 pub(crate) mod settings;
 pub mod share;

@@ -95,13 +95,8 @@ pub(super) async fn create(
 ) -> Result<Option<Attributes>, CallError> {
     let mut then = resolved.unlocked(PathUse::Adds);
     then.extend(last);
-    let made = access.create(
-        &resolved.directory,
-        resolved.entry().name(),
-        NewKind::Directory,
-        mode,
-        then,
-    );
+    let entry = resolved.entry();
+    let made = access.create(&resolved.directory, &entry.path, NewKind::Directory, mode, then);
     unless_outdated(made.await)
 }
 

@@ -91,7 +91,7 @@ impl LeaderCalls {
         inodes: &[ChangedInode],
         request: &CallRequest,
     ) -> Option<WriteOffer> {
-        let holding = (!inodes.is_empty()).then(|| self.holding(&self.context.view(), request));
+        let holding = (!inodes.is_empty()).then(|| self.holding(&self.context.view(), session, request));
         let holding = holding.filter(|holding| *holding >= Holding::AllChanges)?;
         // Read leases are recalled below, so they must not rule out a directory either.
         let mut wanted = WantedWrites {

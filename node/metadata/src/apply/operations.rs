@@ -4,6 +4,7 @@
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::rules::Rows as _;
 use quorumfs_proto::rules::names::directory;
+use quorumfs_proto::rules::team;
 use quorumfs_proto::rules::xattrs::{AclDigest, acl, apply_inheritance};
 use quorumfs_proto::{AclKind, FsError, Operation, OperationResult, Outcome, Timestamp};
 
@@ -34,6 +35,7 @@ use crate::simulation::step_limit;
 use crate::tokens::apply::confinement::{require_permitted, require_unshared, restrict_privileges};
 use crate::tokens::apply::linked_names::{Step, settle_links};
 use crate::tokens::apply::scopes::{end_scope, rebind_scopes};
+use crate::tokens::teams::TeamMount;
 use crate::unlinked::apply::release_unlinked;
 
 /// Maximum number of directories that one command walks on the way to the root. A path of PATH_MAX bytes has
@@ -53,6 +55,10 @@ pub(super) fn run(
     let confinement = writer.summary.scopes.of_session(session, stamp)?;
     let command = &mutation.command;
     command.validate(session)?;
+    let mut team_mount = None;
+    if confinement.is_some() && command.operations.iter().any(team::concerns) {
+        team_mount = writer.team_mount(session)?;
+    }
     let freed_max = if writer.summary.feature_level >= level::FULL_DISKS {
         CALL_FREED_EXTENTS_MAX
     } else {
@@ -62,7 +68,7 @@ pub(super) fn run(
     transaction.session = Some(session);
     transaction.confinement = confinement;
     transaction.restore_source = command.restore_source();
-    require_permitted(&transaction, command)?;
+    require_permitted(&transaction, command, team_mount)?;
     transaction.charges = Charges::of(command, transaction.level());
     let recalled = cfg!(debug_assertions).then(|| recalled_for(&transaction, command));
     if transaction.bounded_work() {
@@ -86,8 +92,14 @@ pub(super) fn run(
         require_unshared(&mut transaction, operation)?;
         let deferred = transaction.deferral.current();
         let result = match deferred {
-            Some(deferred) => operate_deferred(&mut transaction, operation, deferred)?,
-            None => operate(&mut transaction, operation)?,
+            Some(deferred) => operate_deferred(&mut transaction, operation, deferred, team_mount)?,
+            None => {
+                let result = operate(&mut transaction, operation)?;
+                if let Some(TeamMount { gid, .. }) = team_mount {
+                    team::follow(&mut transaction, gid, operation, &result)?;
+                }
+                result
+            }
         };
         restrict_privileges(&mut transaction, operation)?;
         keep_customized_directory(&mut transaction, operation)?;
@@ -250,6 +262,7 @@ fn operate_deferred(
     transaction: &mut Transaction,
     operation: &Operation,
     deferred: Deferred,
+    team_mount: Option<TeamMount>,
 ) -> Result<OperationResult, Failure> {
     let mut heir = None;
     match operation {
@@ -290,6 +303,14 @@ fn operate_deferred(
     let result = operate(transaction, operation).and_then(|result| {
         if let (Some((parent, new)), OperationResult::Entry { inode, created: true }) = (heir, &result) {
             apply_inheritance(transaction, parent, new, *inode)?;
+        }
+        match team_mount {
+            Some(TeamMount { gid, predicts: true }) => team::follow(transaction, gid, operation, &result)?,
+            // A mount of 0.6.0 has its leases from before the upgrade, and must get what it has predicted.
+            Some(_) => transaction
+                .confinement()
+                .map_or(Ok(()), |own| own.scope.permits(operation))?,
+            None => {}
         }
         Ok(result)
     });

@@ -13,6 +13,7 @@ mod queries;
 pub(crate) mod scope_index;
 pub(crate) mod scopes;
 pub(crate) mod tables;
+pub(crate) mod teams;
 
 use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{Name, Sha256, Timestamp};

@@ -215,7 +215,12 @@ impl View {
     pub fn check_command(&self, token: TokenId, command: &Command) -> Result<(), Failure> {
         let confinement = self.summary.scopes.confinement(token)?;
         for operation in &command.operations {
-            confinement.scope.permits(operation)?;
+            match confinement.scope.permits(operation) {
+                Err(_) if self.team_of_token(token)?.is_some() => {
+                    confinement.scope.permits_member(operation)?
+                }
+                decided => decided?,
+            }
         }
         if confinement.scope.root == InodeNumber::ROOT {
             return Ok(());

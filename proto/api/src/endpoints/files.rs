@@ -7,7 +7,10 @@ use super::description::{
 use super::request::Raw;
 use super::route::Route;
 use crate::access::{LinkedEntry, NewShare, ShareRequest, SharedPage};
-use crate::files::{DirectoryQuota, FileEntry, QuotaRequest, QuotaView, Selection, StoredFile, UsageReport};
+use crate::files::{
+    DirectoryQuota, FileEntry, OpenedEntries, PrivacyRequest, QuotaRequest, QuotaView, Selection, StoredFile,
+    UsageReport,
+};
 use crate::settings::{ClusterSettingsChange, ClusterSettingsView};
 use crate::status::StatusCopy;
 
@@ -139,6 +142,24 @@ endpoints! {
             400 => "The path is invalid",
             404 => "The path does not exist, or has no quota",
             409 => "The path contains a symbolic link",
+            NO_QUORUM,
+        ],
+    }
+
+    /// Makes an entry of a team's folder private, or opens it to the team.
+    ///
+    /// Only its owner may. Opening a directory also opens that user's entries in it, except for the private
+    /// ones.
+    SetPrivacy<'a> {
+        route: Put "/privacy/{*path}",
+        requires: Path(Write),
+        parameters: { path: &'a [u8] = "The path: percent-encoded names, separated by slashes" },
+        body: &'a PrivacyRequest,
+        response: OpenedEntries,
+        statuses: [
+            200 => "The permissions were set",
+            400 => "The path or the body is invalid",
+            NO_SUCH_PATH,
             NO_QUORUM,
         ],
     }

@@ -2,6 +2,7 @@
 
 use super::declaration::endpoints;
 use super::description::NO_LEADER;
+use crate::files::OpenedEntries;
 use crate::people::{
     GroupRequest, GroupView, NewGroup, PasswordLink, PasswordRequest, RemovedUser, UserRequest, UserView,
 };
@@ -65,6 +66,23 @@ endpoints! {
         ],
     }
 
+    /// Opens the entries in a team's folder to that team, which gets the permissions of their owners.
+    OpenTeamFolder<'a> {
+        route: Post "/groups/{name}/open",
+        requires: Cluster(Admin),
+        parameters: {
+            name: &'a str = "The group",
+            private: Option<bool> = "Also open what neither its group nor other users can read",
+        },
+        response: OpenedEntries,
+        statuses: [
+            200 => "The folder is open",
+            400 => "A parameter is invalid",
+            404 => "The group or its folder does not exist",
+            NO_LEADER,
+        ],
+    }
+
     /// Returns the users.
     ListUsers {
         route: Get "/users",
@@ -103,6 +121,7 @@ endpoints! {
         parameters: {
             name: &'a str = "The user",
             links_to: Option<&'a str> = "The user who takes over the share links to the folders that both reach.",
+            files_to: Option<&'a str> = "The user into whose home the home moves, and who then owns its files.",
         },
         response: RemovedUser,
         statuses: [

@@ -14,6 +14,7 @@ use quorumfs_proto::command::{Condition, IfExists, NewInode, NewKind, Privileges
 use quorumfs_proto::durability::RECOVERY_DIRECTORY;
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::quota::QuotaLimits;
+use quorumfs_proto::rules::team::Permissions;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotAction, SnapshotKind, UnfinishedMount};
 use quorumfs_proto::upload_modes::{TEAM_UMASK, mode_of_copy};
@@ -204,15 +205,16 @@ impl Access {
     }
 
     /// Creates an empty file or directory. A `mode` takes the place of the umask, but a default ACL still
-    /// narrows it. The command ends with `then`.
+    /// narrows it. `path` leads to it, through `parent`. The command ends with `then`.
     pub(crate) async fn create(
         &self,
         parent: &Attributes,
-        name: Name,
+        path: &[Name],
         kind: NewKind,
         mut mode: Option<u16>,
         mut then: Vec<Operation>,
     ) -> Result<Attributes, CallError> {
+        let name = path.last().cloned().ok_or(CallError::Rejected(FsError::Exists))?;
         let directory = parent.inode;
         let mut umask = self.umask_in(parent).await?;
         let Owner { uid, gid } = self.owner_in(parent);
@@ -233,6 +235,13 @@ impl Access {
             }
         };
         let new = NewInode { kind, mode, uid, gid };
+        if let Some(team) = self.caller.rights.team_at(path) {
+            let plain = Permissions::of_new(&new, umask, parent, self.default_acl(parent).await?.as_ref());
+            then.splice(
+                ..0,
+                plain.changes_to(&plain.clone().for_team(team), Target::Created(0)),
+            );
+        }
         let create = Operation::Create {
             parent: Target::Inode(directory),
             name: name.clone(),
@@ -327,7 +336,14 @@ impl Access {
             && self.claimant(destination.directory, top)?.is_some()
         {
             let root = self.known(InodeNumber::ROOT).await?;
-            Box::pin(self.create(&root, top.clone(), NewKind::Directory, None, Vec::new())).await?;
+            Box::pin(self.create(
+                &root,
+                std::slice::from_ref(top),
+                NewKind::Directory,
+                None,
+                Vec::new(),
+            ))
+            .await?;
             // The caller resolves the path again.
             return Err(CallError::Rejected(FsError::Stale));
         }

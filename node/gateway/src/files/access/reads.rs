@@ -27,6 +27,13 @@ use super::{Access, OpenFile, Xattrs, if_exists, if_present, if_visible};
 use crate::files::error::{ApiError, CallError, ErrorCode};
 use crate::files::rights::Actor;
 
+/// A mount's use of a file, in words for the client.
+pub(crate) struct FileUse {
+    pub(crate) description: String,
+    /// The end of a hint. It is empty unless the client is an administrator.
+    pub(crate) advice: String,
+}
+
 impl Access {
     /// Sends a query. Those that return names or data are only for requests that may read everything in their
     /// directory; all others use the methods below.
@@ -69,31 +76,42 @@ impl Access {
         self.ask(query).await
     }
 
-    /// Fails if a mount has one of `files` locked or open for writing. Each has its path, for the message.
-    pub(crate) async fn require_unused(&self, files: &[(InodeNumber, String)]) -> Result<(), ApiError> {
+    /// Returns a mount that has one of `files` locked or open for writing. Each has its path, for the
+    /// description.
+    pub(crate) async fn use_of(&self, files: &[(InodeNumber, String)]) -> Result<Option<FileUse>, CallError> {
         if files.is_empty() {
-            return Ok(());
+            return Ok(None);
         }
         let query = Query::file_user(Vec::from_iter(files.iter().map(|(inode, _)| *inode)));
         let patient = self.outlasting_eviction();
         let asked = patient
             .call(|filesystem| async move { without_time_limit(filesystem.metadata().ask(query)).await });
         let Some(user) = asked.await? else {
-            return Ok(());
+            return Ok(None);
         };
-        let mut hint = "stop the application that uses the files, and repeat the restore".to_string();
+        let mut advice = String::new();
         let mut mount = "a mount".to_string();
         if !self.caller.rights.is_restricted() {
             mount = format!("the mount on {}", printable(&user.location));
-            hint += &format!("; `quorumfs mounts fence {}` shuts that mount out", user.session);
+            advice = format!("; `quorumfs mounts fence {}` shuts that mount out", user.session);
         }
-        let message = match files.iter().find(|(inode, _)| Some(*inode) == user.file) {
+        let description = match files.iter().find(|(inode, _)| Some(*inode) == user.file) {
             Some((_, path)) => format!("{mount} has '/{}' locked or open for writing", printable(path)),
             None => format!("{mount} does not tell whether it uses the files"),
         };
+        Ok(Some(FileUse { description, advice }))
+    }
+
+    /// Fails if a mount uses one of the `files` that a restore would replace.
+    pub(crate) async fn require_unused(&self, files: &[(InodeNumber, String)]) -> Result<(), ApiError> {
+        let Some(FileUse { description, advice }) = self.use_of(files).await? else {
+            return Ok(());
+        };
         Err(ErrorCode::FileInUse
-            .because(format!("{message}, so nothing was restored"))
-            .hint(hint))
+            .because(format!("{description}, so nothing was restored"))
+            .hint(format!(
+                "stop the application that uses the files, and repeat the restore{advice}"
+            )))
     }
 
     /// Looks up `name` in `parent`, which is `depth` names away from the root, or with `None` somewhere in

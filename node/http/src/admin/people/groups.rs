@@ -65,9 +65,8 @@ async fn add(
             }
             Some(gid) if gid != group.gid => {
                 warning = Some(format!(
-                    "the files in /{shown} keep their permissions; to let the team change them all, run `setfacl -R -m \
-                     g:{0}:rwX,d:g:{0}:rwX` on that folder in a mount",
-                    group.gid
+                    "the files in /{shown} keep their permissions; to let the team change them, run `quorumfs group \
+                     open {name}`"
                 ));
             }
             _ => {}

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a directory that has files is given to nobody whose IDs were not chosen for it.
 
+mod contents;
 mod groups;
 mod users;
 
@@ -33,11 +34,10 @@ use crate::people::user_view;
 const SAVED_BYTES_MAX: usize = 1 << 20;
 
 pub(super) fn routes() -> super::Routes {
-    users::routes().merge(groups::routes()).serve_up_to(
-        endpoints::RestorePeople::ROUTE,
-        restore,
-        SAVED_BYTES_MAX,
-    )
+    users::routes()
+        .merge(groups::routes())
+        .merge(contents::routes())
+        .serve_up_to(endpoints::RestorePeople::ROUTE, restore, SAVED_BYTES_MAX)
 }
 
 /// Returns the present users and groups, and the turn to add one. Two requests would choose the same ID.

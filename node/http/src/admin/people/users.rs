@@ -21,6 +21,7 @@ use quorumfs_node_shared::people::{rules, update};
 use quorumfs_node_shared::token_text::TokenText;
 use quorumfs_proto::Attributes;
 
+use super::contents::Handover;
 use super::{begin_addition, end_links_beyond_reach, id_or_new, new_user};
 use crate::admin::leader::confirmed_view;
 use crate::admin::provenance::{self, Creator};
@@ -175,13 +176,12 @@ async fn reset_password(
 /// Serves `RemoveUser`.
 async fn remove(
     State(node): State<Arc<Node>>,
+    Extension(gateway): Extension<Gateway>,
     Path(name): Path<String>,
     query: Result<Query<RemovalQuery>, QueryRejection>,
 ) -> Result<Json<RemovedUser>, ApiError> {
-    let heir = query
-        .map_err(|error| ErrorCode::InvalidParameter.because(error.body_text()))?
-        .0
-        .links_to;
+    let Query(query) = query.map_err(|error| ErrorCode::InvalidParameter.because(error.body_text()))?;
+    let heir = query.links_to;
     if heir.as_ref() == Some(&name) {
         return Err(ErrorCode::InvalidParameter.because("the links must go to another user"));
     }
@@ -189,6 +189,7 @@ async fn remove(
     let view = confirmed_view(parts).await?;
     let people = view.people();
     let user = rules::user(&people, &name)?;
+    let handover = Handover::plan(&view, &name, query.files_to.as_deref())?;
     let successor = heir.as_ref().map(|heir| rules::user(&people, heir)).transpose()?;
     let read = blocking(move || Ok((all_tokens(&view)?, live_links(&view)?)));
     let (mut ended, mut links) = read.await?.map_err(refusal)?;
@@ -210,6 +211,7 @@ async fn remove(
     ended.extend(lost.iter().map(|link| link_view(&people, link)));
     Ok(Json(RemovedUser {
         home: display(&joined(&user.home)),
+        files_moved_to: Handover::run(handover, &gateway).await?,
         ended,
         handed_over: handed.iter().map(|link| link_view(&people, link)).collect(),
     }))

@@ -19,6 +19,7 @@ use crate::tables::{InodeRecord, Inodes, NumberBlock, Rows as _};
 use crate::tokens::TokenId;
 use crate::tokens::scope_index::Confinement;
 use crate::tokens::tables::{DeadChunks, Reservations, ReservedUntil};
+use crate::tokens::teams::TeamMount;
 
 const SET_GROUP_ID: u16 = 0o2000;
 
@@ -106,15 +107,21 @@ impl RowWriter {
 }
 
 /// Checks that the session may send the operations of `command`.
-pub(crate) fn require_permitted(transaction: &Transaction, command: &Command) -> Result<(), FsError> {
+pub(crate) fn require_permitted(
+    transaction: &Transaction,
+    command: &Command,
+    team: Option<TeamMount>,
+) -> Result<(), FsError> {
     let Some(Confinement { scope, .. }) = transaction.confinement() else {
         return Ok(());
     };
     let mut reservations = 0;
     for operation in &command.operations {
-        // The leader appends this operation, and rejects it from a client.
-        if !matches!(operation, Operation::RecordWriteLeases { .. }) {
-            scope.permits(operation)?;
+        match operation {
+            // The leader appends this operation, and rejects it from a client.
+            Operation::RecordWriteLeases { .. } => {}
+            _ if team.is_some() => scope.permits_member(operation)?,
+            _ => scope.permits(operation)?,
         }
         reservations += usize::from(matches!(operation, Operation::ReserveInodes { .. }));
     }
@@ -189,10 +196,12 @@ pub(crate) fn restrict_privileges(
         _ => return Ok(()),
     };
     let inode = transaction.resolve(*target)?;
-    match transaction.inode(inode)?.attributes.kind {
+    let attributes = &transaction.inode(inode)?.attributes;
+    match attributes.kind {
         FileKind::Directory => Ok(()),
         FileKind::CharacterDevice | FileKind::BlockDevice => Err(FsError::NotPermitted.into()),
-        _ if mode & SET_GROUP_ID != 0 => Err(FsError::NotPermitted.into()),
+        // In a team's folder, the bit has been dropped already.
+        _ if mode & attributes.mode & SET_GROUP_ID != 0 => Err(FsError::NotPermitted.into()),
         _ => drop_privileges(transaction, inode),
     }
 }

@@ -301,5 +301,6 @@ fn terms(client: usize) -> WriteTerms {
         defers_appends: false,
         settings: Default::default(),
         level: 0,
+        team: None,
     }
 }

@@ -1,0 +1,117 @@
+//! What an administrator does to all files of a folder: opening them to their team, and handing over those of
+//! a removed user.
+
+use std::sync::Arc;
+
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Path, Query, State};
+use axum::{Extension, Json};
+use quorumfs_api::endpoints;
+use quorumfs_api::files::OpenedEntries;
+use quorumfs_api::people::OpeningQuery;
+use quorumfs_metadata::View;
+use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
+use quorumfs_node_gateway::files::path::{display, joined};
+use quorumfs_node_gateway::files::{Gateway, PrivateEntries};
+use quorumfs_node_shared::node::Node;
+use quorumfs_node_shared::people::rules;
+use quorumfs_proto::Name;
+use quorumfs_proto::scope::Owner;
+
+use crate::admin::leader::confirmed_view;
+use crate::admin::{Routes, parts};
+
+pub(super) fn routes() -> Routes {
+    Routes::default().serve(endpoints::OpenTeamFolder::ROUTE, open)
+}
+
+/// Serves `OpenTeamFolder`.
+async fn open(
+    State(node): State<Arc<Node>>,
+    Extension(gateway): Extension<Gateway>,
+    Path(name): Path<String>,
+    query: Result<Query<OpeningQuery>, QueryRejection>,
+) -> Result<Json<OpenedEntries>, ApiError> {
+    let query = query.map_err(|error| ErrorCode::InvalidParameter.because(error.body_text()))?;
+    let private = if query.private {
+        PrivateEntries::Opened
+    } else {
+        PrivateEntries::Spared
+    };
+    let (gid, path) = team_folder(&confirmed_view(parts(&node)?).await?, &name)?;
+    gateway.open_team_folder(&path, gid, private).await.map(Json)
+}
+
+/// Returns the ID of the group `name`, and the path of its folder.
+fn team_folder(view: &View, name: &str) -> Result<(u32, Vec<Name>), ApiError> {
+    let people = view.people();
+    let group = rules::group(&people, name)?;
+    let path = group.directory.clone();
+    let path = path.ok_or_else(|| ErrorCode::NotFound.because(format!("the group {name} has no folder")))?;
+    Ok((group.gid, path))
+}
+
+/// A user's home.
+struct Home {
+    user: String,
+    owner: Owner,
+    path: Vec<Name>,
+}
+
+impl Home {
+    fn of(view: &View, name: &str) -> Result<Home, ApiError> {
+        let people = view.people();
+        let user = rules::user(&people, name)?;
+        Ok(Home {
+            user: name.to_string(),
+            owner: user.owner,
+            path: user.home.clone(),
+        })
+    }
+}
+
+/// The move of one user's home into another's. It follows the removal, which must neither wait for it nor
+/// fail with it.
+pub(super) struct Handover {
+    leaver: Home,
+    heir: Home,
+}
+
+impl Handover {
+    /// Checks what can be checked before `leaver` is removed. Returns `None` without an `heir`.
+    pub(super) fn plan(view: &View, leaver: &str, heir: Option<&str>) -> Result<Option<Handover>, ApiError> {
+        match heir {
+            None => Ok(None),
+            Some(heir) if heir == leaver => {
+                Err(ErrorCode::InvalidParameter.because("the files must go to another user"))
+            }
+            Some(heir) => Ok(Some(Handover {
+                leaver: Home::of(view, leaver)?,
+                heir: Home::of(view, heir)?,
+            })),
+        }
+    }
+
+    /// Moves the home if that is `planned`, and returns its new path.
+    pub(super) async fn run(
+        planned: Option<Handover>,
+        gateway: &Gateway,
+    ) -> Result<Option<String>, ApiError> {
+        let Some(Handover { leaver, heir }) = planned else {
+            return Ok(None);
+        };
+        let moved = gateway.hand_over_home(&leaver.path, &leaver.user, &heir.path, heir.owner);
+        match moved.await {
+            Ok(path) => Ok(Some(display(&joined(&path)))),
+            Err(error) => {
+                let Home { user, owner, path } = leaver;
+                Err(error.hint(format!(
+                    "{user} is removed, but not all files were handed over; to try again, add the user once more with \
+                     `--uid {}` and the home /{}",
+                    owner.uid,
+                    display(&joined(&path))
+                )))
+            }
+        }
+    }
+}

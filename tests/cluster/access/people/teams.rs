@@ -1,0 +1,197 @@
+//! What enters a team's folder is the team's, through a laptop and by a move.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use quorumfs_tests::http::Http;
+use quorumfs_tests::mount_tokens::MountToken;
+use quorumfs_tests::{Cluster, Sandbox};
+use serde_json::{Value, json};
+
+use super::add_staff;
+use crate::access::logins::{Credential, add_user};
+use crate::scaling::team::{cost, shell_in};
+
+/// One person's requests to a node.
+struct Person<'a> {
+    node: &'a Http,
+    name: &'a str,
+}
+
+impl Person<'_> {
+    fn ask(&self, method: &str, path: &str, body: &str) -> u16 {
+        let password = Credential::password(self.name, &format!("word of {}", self.name));
+        password.ask(self.node, method, path, body).status
+    }
+
+    fn put(&self, path: &str) -> u16 {
+        self.ask("PUT", &format!("/upload/{path}"), "text")
+    }
+
+    fn get(&self, path: &str) -> u16 {
+        self.ask("GET", &format!("/download/{path}"), "")
+    }
+
+    fn set_privacy(&self, path: &str, request: &Value) -> u16 {
+        self.ask("PUT", &format!("/privacy/{path}"), &request.to_string())
+    }
+
+    fn transfer(&self, method: &str, from: &str, to: &str) -> u16 {
+        let login = format!(
+            "Basic {}",
+            BASE64_STANDARD.encode(format!("{0}:word of {0}", self.name))
+        );
+        let headers = [
+            ("authorization", &login[..]),
+            ("destination", &format!("/dav/{to}")),
+        ];
+        let node = self.node.clone().without_token();
+        node.ask_with(method, &format!("/dav/{from}"), &headers, "")
+            .status
+    }
+}
+
+/// Returns `anna` of the office, `carl` of the studio, and `ben` of both.
+fn staff(node: &Http) -> [Person<'_>; 3] {
+    add_staff(node);
+    add_user(
+        node,
+        &json!({"name": "carl", "groups": ["studio"]}),
+        "word of carl",
+    );
+    ["anna", "ben", "carl"].map(|name| Person { node, name })
+}
+
+#[test]
+fn a_laptop_opens_what_it_copies_unless_that_is_private() {
+    let sandbox = Sandbox::light("people-team-laptop");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let [_, ben, _] = staff(cluster.http(1));
+    let token = json!({"name": "laptop", "scope": "write", "user": "anna", "directory": "teams/office"});
+    let laptop = MountToken::create(&sandbox, &cluster, token).mount(&sandbox, "");
+    let run = shell_in(&cluster, &laptop);
+    run(
+        "umask 022; mkdir -p ../work/deep; cd ../work; for n in $(seq 100); do echo x >deep/$n; done
+        for mode in 640 600 444 2664 4755; do echo x >$mode; chmod $mode $mode; done; ln -s 640 link",
+    );
+    let copying = cost(
+        &run,
+        ".",
+        "cp -a ../work .; mkdir packed; tar -cC ../work . | tar -xC packed; sync .",
+    );
+    assert!(copying <= 100, "{copying} requests to copy 200 files");
+    for top in ["work", "packed"] {
+        let modes = run(&format!("cd {top}; stat -c %a . deep 640 600 444 2664 4755"));
+        assert_eq!(modes, "2775\n2775\n660\n600\n444\n664\n775\n", "{top}");
+        let statuses = ["640", "600", "444", "2664", "deep/1", "deep/new"]
+            .map(|file| ben.put(&format!("teams/office/{top}/{file}")));
+        assert_eq!(statuses, [201, 403, 403, 201, 201, 201], "{top}");
+    }
+    run("chmod 600 work/4755; setfacl -m u:77:r work/4755; sync .");
+    assert_eq!(ben.get("teams/office/work/4755"), 403);
+
+    // The nodes must have computed what the laptop predicted.
+    let describe = "getfacl -nR work packed | grep -v '^# owner'| sort | uniq -c";
+    let trusted = shell_in(&cluster, &cluster.mount_by_default());
+    assert_eq!(run(describe), trusted(&format!("cd teams/office; {describe}")));
+}
+
+#[test]
+fn moves_give_a_tree_to_its_new_folder() {
+    let sandbox = Sandbox::light("people-team-moves");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let admin = cluster.http(1);
+    let [anna, ben, carl] = staff(admin);
+    for (job, has_quota) in [("renamed", false), ("copied", true)] {
+        if has_quota {
+            admin
+                .ask("PUT", "/quota/teams/studio", r#"{"inodes": 100}"#)
+                .expect(&[204]);
+        }
+        let [office, studio, home] =
+            ["teams/office", "teams/studio", "home/ben"].map(|top| format!("{top}/{job}"));
+        assert_eq!(
+            [
+                anna.put(&format!("{office}/deep/plan")),
+                ben.put(&format!("{office}/own"))
+            ],
+            [201; 2]
+        );
+        let (private, open) = (json!({"private": true}), json!({"private": false}));
+        assert_eq!(ben.set_privacy(&format!("{office}/deep"), &private), 403);
+        assert_eq!(ben.set_privacy(&format!("{office}/own"), &private), 200);
+        assert_eq!(anna.set_privacy(&format!("{office}/deep/plan"), &private), 200);
+        assert_eq!(
+            [
+                ben.transfer("MOVE", &office, &home),
+                ben.get(&format!("{office}/own"))
+            ],
+            [403, 200]
+        );
+        assert_eq!(anna.set_privacy(&format!("{office}/deep/plan"), &open), 200);
+
+        assert_eq!(ben.transfer("MOVE", &office, &studio), 201, "{job}");
+        assert_eq!(
+            anna.ask("PROPFIND", &format!("/dav/{office}/deep/plan"), ""),
+            404,
+            "{job}"
+        );
+        let statuses = ["deep/plan", "deep/new", "own"].map(|file| carl.put(&format!("{studio}/{file}")));
+        assert_eq!(statuses, [201, 201, 403], "{job}");
+
+        assert_eq!(ben.transfer("MOVE", &studio, &home), 201, "{job}");
+        assert_eq!(ben.put(&format!("{home}/deep/new")), 201, "{job}");
+        assert_eq!(ben.transfer("COPY", &home, &office), 201, "{job}");
+        assert_eq!(
+            [
+                anna.put(&format!("{office}/deep/new")),
+                anna.get(&format!("{office}/own"))
+            ],
+            [201, 403]
+        );
+    }
+
+    // A move that does not fit removes nothing.
+    admin
+        .ask("PUT", "/quota/teams/studio", r#"{"inodes": 3}"#)
+        .expect(&[204]);
+    assert_eq!(
+        ben.transfer("MOVE", "home/ben/copied", "teams/studio/copied"),
+        507
+    );
+    assert_eq!(ben.get("home/ben/copied/deep/new"), 200);
+
+    admin
+        .ask("PUT", "/quota/home/anna", r#"{"inodes": 100}"#)
+        .expect(&[204]);
+    admin.delete("/users/ben?files_to=nobody").expect(&[404]);
+    let removed: Value = admin.delete("/users/ben?files_to=anna").expect(&[200]).json();
+    assert_eq!(removed["files_moved_to"], "home/anna/ben");
+    assert_eq!(
+        ["own", "deep/plan"].map(|file| anna.put(&format!("home/anna/ben/copied/{file}"))),
+        [201; 2]
+    );
+}
+
+#[test]
+fn an_administrator_opens_a_folder_to_its_team() {
+    let sandbox = Sandbox::light("people-team-open");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let admin = cluster.http(1);
+    let [anna, ..] = staff(admin);
+    let mount = cluster.mount_by_default();
+    let run = shell_in(&cluster, &mount);
+    let modes = run("umask 022; mkdir old; touch $(seq -f old/%g 100) old/secret; chmod 600 old/secret; cp -a old teams/office
+        chgrp -R 77 teams/office/old; stat -c %a teams/office/old/1; sync .");
+    assert_eq!(modes, "644\n", "a trusted mount is plain POSIX");
+    let change = || ["100", "new/file", "secret"].map(|file| anna.put(&format!("teams/office/old/{file}")));
+    assert_eq!(change(), [403; 3]);
+    let open = |query: &str| {
+        admin
+            .post(&format!("/groups/office/open{query}"), "")
+            .expect(&[200])
+            .json::<Value>()
+    };
+    assert_eq!(open(""), json!({"changed": 101, "private": 1}));
+    assert_eq!(change(), [201, 201, 403]);
+    assert_eq!(open("?private=true"), json!({"changed": 1, "private": 0}));
+    assert_eq!(change(), [201; 3]);
+}
