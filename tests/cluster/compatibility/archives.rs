@@ -90,7 +90,9 @@ fn check_upgraded_metadata(cluster: &Cluster) {
     wait_for("the nodes have flushed the upgraded state", HANG, || {
         cluster.slots().all(|slot| {
             inspect(slot).is_ok_and(|store| {
-                store.view().feature_level() == level::NEWEST && Some(store.position().index) >= applied
+                store.view().feature_level() == level::NEWEST
+                    && Some(store.position().index) >= applied
+                    && matches!(store.view().is_filling_places(), Ok(false))
             })
         })
     });
