@@ -149,8 +149,8 @@ impl Call {
 }
 
 impl Gateway {
-    /// Moves the `home` of a removed user into `heirs_home`, and gives all of it to `heir`. It is called `name`
-    /// there, with a number if that is taken. Returns the new path.
+    /// Moves the `home` of a removed user into `heirs_home`, and gives all of it to `heir`. It is called
+    /// `name` there, with a number if that is taken. Returns the new path.
     ///
     /// # Errors
     /// 404 if one of the homes does not exist, and 507 if the files do not fit.
