@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use quorumfs_proto::{ChunkId, FileKind, InodeNumber};
 
-use crate::fates::tables::LastStates;
+use crate::fates::tables::{LastStates, Predecessors};
 use crate::fault::StorageFault;
 use crate::places::invariants::check_places;
 use crate::quotas::tables::UnnamedBytes;
@@ -44,7 +44,11 @@ impl View {
         check_extents(self)?;
         check_unnamed_bytes(self, &tallies)?;
         check_places(self)?;
-        for inode in self.collect_keys::<LastStates>(KeyRange::ALL, usize::MAX)? {
+        let mut remembered = self.collect_keys::<LastStates>(KeyRange::ALL, usize::MAX)?;
+        remembered.extend(
+            self.collect_keys::<Predecessors>(KeyRange::prefix(b"predecessor".as_slice()), usize::MAX)?,
+        );
+        for inode in remembered {
             assert!(
                 self.contains::<Inodes>(&inode)? || self.has_saved::<Inodes>(&inode)?,
                 "the last state of {inode} will never be removed"

@@ -15,4 +15,5 @@
 
 pub(crate) mod apply;
 mod queries;
+pub(crate) mod succession;
 pub(crate) mod tables;

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use quorumfs_proto::command::{NewInode, NewKind};
 use quorumfs_proto::fate::{Fate, Guard, Whereabouts};
-use quorumfs_proto::snapshot::Snapshot;
+use quorumfs_proto::snapshot::{SNAPSHOTS_MAX, Snapshot};
 use quorumfs_proto::{AclKind, Attributes, FileKind, FsError, InodeNumber, Timestamp, level};
 
 use super::tables::LastStates;
@@ -14,8 +14,8 @@ use crate::tables::{InodeRecord, Inodes, LastState, Rows, Xattrs, decode};
 use crate::tokens::scope_index::Confinement;
 use crate::view::View;
 
-/// Maximum number of withdrawals that are followed from copy to copy.
-const COPIES_MAX: usize = 16;
+/// Maximum number of steps from copy to copy. Each snapshot can keep one, and others may wait to be freed.
+const COPIES_MAX: usize = 16 * SNAPSHOTS_MAX;
 /// Maximum number of ancestors: the most components that a path of 4,096 bytes can have.
 const DEPTH_MAX: usize = 2048;
 

@@ -1,13 +1,18 @@
-//! The table of last states.
+//! The rows of last states, and of the inodes that have succeeded others.
 
 use bytes::Bytes;
 use quorumfs_proto::InodeNumber;
 
-use crate::tables::{InodeRecord, LastState, rows};
+use crate::tables::{InodeRecord, LastState, rows, rows_of_meta};
 
 rows! {
     /// The last states that differ from what the snapshots show.
     LastStates(InodeNumber, LastState),
+}
+
+rows_of_meta! {
+    /// For the `copy` of a last state, the inode that has this state.
+    Predecessors(b"predecessor", InodeNumber, InodeNumber),
 }
 
 impl LastState {

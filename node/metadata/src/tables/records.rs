@@ -89,7 +89,8 @@ pub(crate) struct LastState {
     pub(crate) acl: Option<Bytes>,
     /// `None` for a file without a place.
     pub(crate) directory: Option<InodeNumber>,
-    /// The copy to which the inode was withdrawn. The other fields then describe that copy when it was new.
+    /// The inode that has succeeded this one; see [`crate::fates::succession`]. The other fields then count
+    /// only once that is gone, and describe its end.
     pub(crate) copy: Option<InodeNumber>,
 }
 

@@ -171,7 +171,34 @@ fn withdrawn_original_follows_its_copy() {
     assert_eq!(office.directories(), [home, ROOT]);
     office.run(rename((home, "copy"), (team, "back")));
     assert_eq!(office.fate().whereabouts, Whereabouts::Unmoved);
-    // No snapshot has the copy, so its first place counts once it is gone.
+    // No snapshot has the copy, so it passes its last place on.
     office.delete(team, "back");
+    assert_eq!(office.fate().whereabouts, Whereabouts::Unmoved);
+}
+
+#[test]
+fn first_version_follows_the_last_upload() {
+    let mut office = Office::new();
+    let (team, home) = (office.team, office.home);
+    office.node.snapshot("then");
+    for _ in 0..3 {
+        let inode = NewInode {
+            kind: NewKind::File,
+            mode: 0o644,
+            uid: office.fate().guard.attributes.uid,
+            gid: 0,
+        };
+        let new = office.node.entry(Operation::CreateUnlinked { inode });
+        office.run(Operation::Link {
+            inode: Target::Inode(new),
+            parent: Target::Inode(team),
+            name: name("file"),
+            existing: IfExists::Open,
+        });
+        office.node.free_all();
+    }
+    office.run(rename((team, "file"), (home, "file")));
+    assert_eq!(office.directories(), [home, ROOT]);
+    office.delete(home, "file");
     assert_eq!(office.directories(), [home, ROOT]);
 }
