@@ -4,6 +4,7 @@ mod clients;
 mod everyday;
 mod exits;
 mod guests;
+mod handover;
 mod laptops;
 mod studio;
 mod teams;

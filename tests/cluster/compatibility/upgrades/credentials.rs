@@ -4,6 +4,8 @@
 //! The previous release is the oracle. Invitations need TLS, and are left to
 //! `clients_work_before_and_after_their_own_upgrade`.
 
+mod no_gain;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -15,6 +17,7 @@ use quorumfs_tests::mount_tokens::MountToken;
 use quorumfs_tests::{Cluster, Mount, Sandbox, shell};
 use serde_json::{Value, json};
 
+use self::no_gain::Witnesses;
 use super::{PREVIOUS, mount_old, start_old};
 use crate::access::logins::{Credential, add_user};
 use crate::s3::access::{create_token, keys_of, text};
@@ -392,7 +395,10 @@ fn every_credential_keeps_its_reach() {
         assert_eq!(reach.contains(&json!(action)), is_permitted, "{label}: {action}");
     }
 
+    let witnesses = Witnesses::call(&sandbox, cluster, &setting.trusted);
+
     setting.upgrade(1);
+    witnesses.assert_no_gain(1);
     let mixed = setting.create_tokens(1);
     setting.assert_like(1, &old, &expected);
     setting.assert_like(2, &mixed, &expected);
@@ -438,5 +444,8 @@ fn every_credential_keeps_its_reach() {
         setting.assert_like(3, samples, &expected);
         assert_roles(cluster.http(3), samples);
     }
+    witnesses.assert_no_gain(3);
+    witnesses.fill_old_names();
+    witnesses.assert_no_gain(2);
     assert_same_metadata(cluster);
 }
