@@ -38,10 +38,11 @@ FAILURE = re.compile(r"^ *(FAIL|TIMEOUT|ABORT|SIG[A-Z]+) \[|^seed \d+: |^--- QUO
 RESTORES = "test(=backup::restores::random_restores_are_right_and_harmless)"
 THEFTS = "test(=access::thefts::stolen_machine_is_shut_out_and_others_work)"
 VOLUMES = "test(=containers::histories::volumes_have_one_writer_and_recover)"
+FOLDERS = "test(=access::permissions::folders::teams_share_their_work_and_nothing_else)"
 DOCTOR = "test(=setup::doctor::doctor_fails_exactly_if_the_node_does)"
 # The other tests whose calls or faults depend on the seed.
 RANDOM_TESTS = {
-    "permissions": "binary(cluster) and test(/^access::permissions::/)",
+    "permissions": f"binary(cluster) and test(/^access::permissions::/) and not {FOLDERS}",
     "calls on mounts": "binary(cluster) and test(/^mount::(at_once|creations|like_disk|like_local)::/)",
     "crashes": "binary(cluster) and test(/^(deferred::order|durability::acknowledged|failover::leaders|s3::consistency)::/)",
     "damage": "binary(cluster) and test(/^(disks::faults|durability::content|failover::damage)::/)",
@@ -175,11 +176,12 @@ def real_time_jobs(options: argparse.Namespace) -> list[Job]:
     if not nomad:
         print("NOT TESTED: Nomad. Put its program into the PATH")
     docker = ["--engine", "docker", *(["--nomad", nomad] if nomad else [])]
-    others = tests(f"not ({RESTORES} or {THEFTS} or {VOLUMES} or {DOCTOR})", "--test-threads", "6", "--run-ignored", "all")
+    others = tests(f"not ({RESTORES} or {THEFTS} or {VOLUMES} or {FOLDERS} or {DOCTOR})", "--test-threads", "6", "--run-ignored", "all")
     return [
         judge("restores", RESTORES, "QUORUMFS_TEST_RESTORES", 10),
         judge("thefts", THEFTS, "QUORUMFS_TEST_THEFTS", 6),
         judge("volumes", VOLUMES, "QUORUMFS_TEST_VOLUMES", 7),
+        judge("folders", FOLDERS, "QUORUMFS_TEST_FOLDERS", 200),
         *(Job(name, tests(selected, "--test-threads", "6"), 1) for name, selected in RANDOM_TESTS.items()),
         Job("power cuts under systemd", packages("--seed", "{seed}", "--cuts", "4", "--delay", "30"), 1),
         *(Job(f"tests {part}/{TEST_PARTS}", [*others, f"--partition=hash:{part}/{TEST_PARTS}"]) for part in range(1, TEST_PARTS + 1)),

@@ -4,6 +4,7 @@
 //! run the same operations on all of them. `QUORUMFS_TEST_SEEDS` sets the number of seeds.
 
 mod defaults;
+mod folders;
 mod leaks;
 mod links;
 mod over_http;
