@@ -10,7 +10,7 @@ import { Icon } from './icons.js';
 import { Privacy, isOwnInTeamFolder, isPrivate } from './privacy.js';
 import { Share } from './share.js';
 import { uploads } from './uploads.js';
-import { bytes, counted, decoded, isAboveFolders, number, permitted, time } from './node.js';
+import { bytes, counted, decoded, isAboveFolders, mayWriteAt, number, permitted, time } from './node.js';
 
 /** A node keeps the index of a ZIP archive in memory. It has room for this many entries, and tar has no limit. */
 const ZIP_ENTRIES_MAX = 100_000;
@@ -47,13 +47,14 @@ function Actions({ entries, usage, show }) {
   const download = html`<${Download} url=${downloadUrl(entries, usage)} />`;
   if (entries.some(entry => isAboveFolders(`${entry.url}/`))) return download;
   const isFixed = entries.some(entry => isAboveFolders(entry.url)), arePlain = entries.every(entry => entry.isFolder || entry.kind === 'file');
+  const mayChange = entries.every(entry => mayWriteAt(entry.url));
   const copy = arePlain && html`<button onClick=${() => show(Copy, entries)}>Copy</button>`;
   return html`${download}
     ${entries.length === 1 && arePlain && html`<button onClick=${() => show(Share, entries)}>Share</button>`}
     ${entries.length === 1 && html`<button onClick=${() => show(Versions, entries)}>Earlier versions</button>`}
-    ${permitted.mayWrite && entries.length === 1 && isPast(entries[0]) && html`<button onClick=${() => show(Restore, entries)}>Restore</button>`}
-    ${permitted.mayWrite && isPast(entries[0]) && copy}
-    ${permitted.mayWrite && !isFixed && !isPast(entries[0]) && html`
+    ${mayChange && entries.length === 1 && isPast(entries[0]) && html`<button onClick=${() => show(Restore, entries)}>Restore</button>`}
+    ${permitted.mayWrite && (isPast(entries[0]) || !mayChange) && copy}
+    ${mayChange && !isFixed && !isPast(entries[0]) && html`
       ${entries.length === 1 && html`<button onClick=${() => show(Rename, entries)}>Rename</button>`}
       ${entries.length === 1 && arePlain && isOwnInTeamFolder(entries[0]) && html`<button onClick=${() => show(Privacy, entries)}>Privacy</button>`}
       <button onClick=${() => show(Move, entries)}>Move</button>
@@ -67,7 +68,7 @@ const Menu = ({ entries, usage, show, onClose }) => html`<${Dialog} title=${entr
 
 function Entry({ entry, depth, below, isChosen, onChoice, show }) {
   const title = entry.title ?? entry.path.split('/').slice(depth).join('/');
-  const opened = entry.isFolder ? html`<${Link} class="folder" href=${`/browse/${entry.url}/`}>${title}</${Link}>`
+  const opened = entry.isFolder ? html`<${Link} class="folder" href=${`/browse/${entry.url}/`}>${title}</${Link}>${entry.isReadOnly && html` <span class="tag">read only</span>`}`
     : entry.kind === 'file' ? html`<button class="link" onClick=${() => show(Gallery, [entry])}>${title}</button>`
     : html`${title} <span class="soft">(${entry.kind.replace('_', ' ')})</span>`;
   return html`<tr><td><input type="checkbox" aria-label=${`Select ${entry.name}`} checked=${isChosen} onChange=${onChoice} /></td>
@@ -117,7 +118,7 @@ export function Browser() {
   useEffect(() => { document.title = `${decoded(names.at(-1) ?? 'Files')} – QuorumFS`; setNote(''); setChosenUrls([]); setDialog(null); }, [url]);
 
   const isOld = names.includes('.snapshots') && (entries?.every(isPast) ?? true), old = isOld && inSnapshot(folder);
-  const isAbove = isAboveFolders(folder), mayAdd = permitted.mayWrite && !isOld && !isAbove;
+  const isAbove = isAboveFolders(folder), mayAdd = mayWriteAt(folder) && !isOld && !isAbove;
   const here = [{ url: names.join('/'), isFolder: true, isOld }];
   const chosen = entries?.filter(entry => chosenUrls.includes(entry.url)) ?? [];
   // A search may find both a folder and entries inside it.
@@ -130,7 +131,7 @@ export function Browser() {
   const drop = event => {
     event.preventDefault();
     setIsTarget(false);
-    if (!mayAdd) return setNote('Files cannot be added here. Open one of your folders first.');
+    if (!mayAdd) return setNote(mayWriteAt(folder) ? 'Files cannot be added here. Open one of your folders first.' : 'You may only read this folder.');
     const dropped = [...event.dataTransfer.items].map(item => item.webkitGetAsEntry()).filter(Boolean);
     uploads.addDropped(folder, dropped).then(load, error => setNote(`Some files were not uploaded: ${error.message}`));
   };
@@ -140,7 +141,7 @@ export function Browser() {
     <${Crumbs} names=${names} isGrid=${isGrid} />
     ${old && html`<section class="banner warn">You are viewing the snapshot ${old.snapshot}. <${Link} href=${`/browse/${old.above}`}>Back to current files</${Link}></section>`}
     <div class="row tools">
-      ${permitted.mayWrite && old && html`<button class="primary" onClick=${() => show(Restore, here)}>Restore this folder</button>`}
+      ${mayWriteAt(folder) && old && html`<button class="primary" onClick=${() => show(Restore, here)}>Restore this folder</button>`}
       ${mayAdd && html`
         <button class="primary" onClick=${() => files.current.click()}>Upload</button>
         <button onClick=${() => folders.current.click()}>Upload a folder</button>

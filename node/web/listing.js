@@ -2,7 +2,7 @@
 
 import { useEffect, useRef, useState } from './preact.js';
 import { uploads } from './uploads.js';
-import { call, decoded, encoded, explained, get, isAboveFolders, permitted } from './node.js';
+import { call, decoded, encoded, explained, get, isAboveFolders, learnWhatIsPermitted, permitted } from './node.js';
 
 export const PAGE_LENGTH = 500;
 /** The node accepts offsets up to 100,000 in a sorted listing. */
@@ -51,13 +51,19 @@ export function changedUrl(changes) {
 export const withNames = entries => entries.map(entry => (
   { ...entry, url: entry.path_encoded || encoded(entry.path), name: entry.path.split('/').pop(), isFolder: entry.kind === 'directory' }));
 
-/** Returns the home and the team folders of the user, wherever they are. */
+/** Returns the home and the team folders of the user, wherever they are, under the names that the user knows. */
 async function listOwnFolders(signal) {
-  const find = async folder => {
-    const above = folder.replace(/[^/]+\/$/, ''), entries = await get(`/files?prefix=${folder.slice(0, -1)}&recursive=false`, { signal });
-    return entries.filter(entry => `${encoded(entry.path)}/` === folder).map(entry => ({ ...entry, title: entry.path.slice(decoded(above).length) }));
+  const find = async ({ url, name, isReadOnly }) => {
+    const entries = await get(`/files?prefix=${url.slice(0, -1)}&recursive=false`, { signal }).catch(error => error.status === 404 ? [] : Promise.reject(error));
+    return entries.filter(entry => `${encoded(entry.path)}/` === url).map(entry => ({ ...entry, title: name, isReadOnly }));
   };
-  const entries = (await Promise.all([...new Set(permitted.folders)].map(find))).flat();
+  const findAll = async () => (await Promise.all(permitted.folders.map(find))).flat();
+  let entries = await findAll();
+  // A folder has moved, or the user has lost it.
+  if (entries.length < permitted.folders.length) {
+    await learnWhatIsPermitted();
+    entries = await findAll();
+  }
   return { entries, total: entries.length };
 }
 

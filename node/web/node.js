@@ -75,11 +75,11 @@ export function time(moment) {
 
 /**
  * The permissions of this browser's token. `home` is the folder it is restricted to (percent-encoded, ending in a slash), or empty.
- * `folders` are those of its `user`, in the same form.
+ * `folders` are those of its `user`, each with a `url` of the same form.
  */
 export const permitted = {
   home: '', mayWrite: true, mayAdminister: true, seesCluster: true, hasToken: false, isOpen: false,
-  user: '', hasPassword: false, folders: /** @type {string[]} */ ([]), userNames: {}, groupNames: {},
+  user: '', hasPassword: false, folders: /** @type {{ url: string, name: string, isReadOnly: boolean }[]} */ ([]), userNames: {}, groupNames: {},
 };
 export async function learnWhatIsPermitted() {
   // Without a token this request fails, but a login may not be needed: the node may be open or accept a client certificate.
@@ -88,9 +88,16 @@ export async function learnWhatIsPermitted() {
   const folder = path => path && `${encoded(path)}/`;
   if (token) Object.assign(permitted, {
     home: folder(token.directory), mayWrite: token.scope !== 'read', mayAdminister: token.scope === 'admin', seesCluster: !token.directory && !token.user, hasToken: true,
-    user: token.user, hasPassword: token.has_password, folders: token.folders.map(folder), userNames: token.user_names, groupNames: token.group_names,
+    user: token.user, hasPassword: token.has_password, userNames: token.user_names, groupNames: token.group_names,
+    folders: token.named_folders.map(({ path, name, read_only: isReadOnly }) => ({ url: folder(path), name, isReadOnly })),
   });
 }
 
 /** Whether the percent-encoded `folder` only leads to the user's folders, so that nothing can be stored or changed in it. */
-export const isAboveFolders = folder => Boolean(permitted.user) && !permitted.folders.some(own => folder.startsWith(own));
+export const isAboveFolders = folder => Boolean(permitted.user) && !permitted.folders.some(own => folder.startsWith(own.url));
+
+/** Whether this browser may change what is at the percent-encoded `url`, as far as its token and its user's membership decide. */
+export function mayWriteAt(url) {
+  const [innermost] = permitted.folders.filter(own => `${url}/`.startsWith(own.url)).sort((one, other) => other.url.length - one.url.length);
+  return permitted.mayWrite && !innermost?.isReadOnly;
+}

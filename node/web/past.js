@@ -6,7 +6,7 @@ import { Copies } from './changes.js';
 import { inSnapshot, isPast, withNames } from './listing.js';
 import { Preview } from './preview.js';
 import { useLinkWarning } from './share.js';
-import { bytes, counted, decoded, explained, get, isAboveFolders, number, permitted, post, time } from './node.js';
+import { bytes, counted, decoded, explained, get, isAboveFolders, mayWriteAt, number, permitted, post, time } from './node.js';
 
 const NAME_BYTES_MAX = 255;
 
@@ -39,7 +39,7 @@ function List({ title, versions, problem, none, label, more, show, onClose }) {
   const row = entry => html`<li><span>${label(entry)}</span>
     ${entry.isFolder && html`<${Link} class="button" href=${`/browse/${entry.url}/`}>Open</${Link}><a class="button" href=${`/archive/${entry.url}`} download="">Download</a>`}
     ${entry.kind === 'file' && html`<button onClick=${() => setLooked(entry)}>Open</button><a class="button" href=${`/download/${entry.url}`} download="">Download</a>`}
-    ${permitted.mayWrite && html`<button disabled=${entry.isPresent} onClick=${() => show(Restore, [entry])}>Restore</button>`}</li>`;
+    ${mayWriteAt(entry.url) && html`<button disabled=${entry.isPresent} onClick=${() => show(Restore, [entry])}>Restore</button>`}</li>`;
   return html`<${Dialog} title=${title} onClose=${onClose} wide>
     ${problem ? html`<p class="bad" role="alert">${problem}</p>` : !versions ? html`<p class="soft">Loading…</p>`
       : versions.length ? html`<ul class="past">${versions.map(row)}</ul>` : html`<p class="soft">${none}</p>`}

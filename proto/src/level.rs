@@ -161,6 +161,9 @@ pub const GROWING_FILES: u32 = 42;
 pub const FULL_DISKS: u32 = 43;
 /// A token is one record (`LogBody::CreateCredential`, and layout 2 of `tokens` and `mount_tokens`).
 pub const CREDENTIALS: u32 = FULL_DISKS;
+/// Homes, team folders and the directories of API tokens are inodes, which reaching this level resolves. Each
+/// user and group has a row (`LogBody::EditPeople`), and a membership has limits and a start.
+pub const FOLDERS: u32 = FULL_DISKS;
 /// The facts of a session's client are fields (`LogBody::OpenClientSession`, and layout 2 of `sessions` and
 /// of the rows `absent_mount`).
 pub const SESSION_FIELDS: u32 = FULL_DISKS;

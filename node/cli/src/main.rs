@@ -14,7 +14,9 @@ mod arguments;
 mod commands;
 mod credentials;
 mod help;
+mod local_accounts;
 mod local_paths;
+mod people_text;
 mod setup;
 mod values;
 

@@ -28,7 +28,7 @@ fn read(view: &View, top: InodeNumber) -> Option<BackupFacts> {
         filesystem_id: filesystem_id(view),
         quotas: quotas.map(|(path, quota)| (path, quota.limits)).collect(),
         public_buckets: served.map(|(path, _)| path).collect(),
-        people: crate::people::saved(&view.people()),
+        people: crate::people::saved(view).ok()?,
         restores: restores
             .map(|restore| (restore.path, restore.snapshots))
             .collect(),

@@ -12,7 +12,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorumfs_metadata::people::People;
 use quorumfs_metadata::{
     ApplyResult, ClusterKey, Credential, Failure, LogBody, MountToken, TokenId, TokenReach, View,
 };
@@ -137,13 +136,17 @@ pub async fn revoke_token(leader: &LeaderCalls, id: TokenId) -> Decision {
     commit_revocation(leader, LogBody::RemoveMountToken { id }).await
 }
 
-/// Replaces the users and groups, which may remove mount tokens.
+/// Commits a change of the users and groups, which may remove mount tokens.
 #[quorumfs_macros::compiled_once]
-pub async fn change_people(leader: &LeaderCalls, next: People) -> Decision {
+pub async fn change_people(leader: &LeaderCalls, body: LogBody) -> Decision {
     let view = leader.context.view();
-    let revokes = (view.people().ending_with(&next)).any(|id| view.mount_token(id).is_some());
+    let ending = match &body {
+        LogBody::ChangePeople(next) => next.ending_since(&view.people()),
+        LogBody::EditPeople(edit) => view.people().ending_with(edit),
+        _ => Vec::new(),
+    };
+    let revokes = ending.into_iter().any(|id| view.mount_token(id).is_some());
     drop(view);
-    let body = LogBody::ChangePeople(Box::new(next));
     if revokes {
         commit_revocation(leader, body).await
     } else {

@@ -92,6 +92,7 @@ impl LogCommand {
             | LogBody::SetLink { .. }
             | LogBody::SetRestore { .. }
             | LogBody::ChangePeople(_)
+            | LogBody::EditPeople(_)
             | LogBody::NoteUse { .. }
             | LogBody::SetToken { .. } => false,
         }
@@ -475,9 +476,9 @@ pub enum LogBody {
     },
     /// Replaces the users and groups, creates the accounts of new users, and revokes the tokens that no user
     /// has any more. Fails with [`FsError::Stale`] unless the epoch is the next one, and with
-    /// [`FsError::NoSpace`] if there are too many tokens. From [`level::USERS`] on.
+    /// [`FsError::NoSpace`] if there are too many tokens. From [`level::USERS`] until [`level::FOLDERS`].
     #[display("change the users")]
-    ChangePeople(Box<crate::people::People>),
+    ChangePeople(Box<crate::people::OldPeople>),
     /// Records the use of an API token or a share link. Fails with [`FsError::NotFound`] for an unknown link,
     /// and with [`FsError::FileTooLarge`] if it has too few bytes left. From
     /// [`level::USERS`] on.
@@ -510,7 +511,7 @@ pub enum LogBody {
     /// Creates an API token or a mount token with all its facts, and gives it to its user. Repeating the
     /// entry has no effect. Fails with [`FsError::Exists`] if the ID is in use, with [`FsError::NoSpace`] if
     /// there are too many tokens or quotas, and like
-    /// [`People::give_token`](crate::people::People::give_token). From [`level::CREDENTIALS`] on, where it
+    /// [`Draft::give_token`](crate::people::Draft::give_token). From [`level::CREDENTIALS`] on, where it
     /// replaces the other entries that create tokens.
     #[display("create token {:016x}", id.0)]
     CreateCredential {
@@ -552,6 +553,10 @@ pub enum LogBody {
         /// Its expiry as a Unix time, which tells it from the other logins.
         expires_s: u32,
     },
+    /// Like [`LogBody::ChangePeople`], but with only the users and groups that change. From
+    /// [`level::FOLDERS`] on.
+    #[display("edit the users")]
+    EditPeople(Box<crate::people::PeopleEdit>),
 }
 
 impl LogBody {
@@ -561,6 +566,7 @@ impl LogBody {
         match self {
             LogBody::FreeUnlinked { .. } | LogBody::FreeFile { .. } => level::FULL_DISKS,
             LogBody::CreateCredential { .. } => level::CREDENTIALS,
+            LogBody::EditPeople(_) => level::FOLDERS,
             LogBody::OpenClientSession { .. } => level::SESSION_FIELDS,
             LogBody::FillPlaces { .. } => level::PLACES,
             LogBody::EndLogin { .. } => level::LAPTOPS,

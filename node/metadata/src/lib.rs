@@ -89,6 +89,7 @@ pub use store::raft_snapshot::{Installation, RaftSnapshot, Received, Row};
 pub use store::summary::NamedChange;
 pub use store::{Batch, MetadataOptions, MetadataStore};
 pub use tables::{ChunkRecord, Position, Replicas, SessionRecord};
+pub use tokens::anchor::Anchor;
 pub use tokens::credential::{Credential, TokenReach};
 pub use tokens::layouts::Token;
 pub use tokens::link_targets::{LinkState, LinkTarget};

@@ -115,7 +115,12 @@ pub(super) async fn execute(node: &Node, parts: &Components, request: AdminReque
         AdminRequest::FenceMachine(machine, is_fenced) => {
             commit(parts, LogBody::FenceMachine { machine, is_fenced }).await?;
         }
-        AdminRequest::ChangePeople(next) => mounts::change_people(leader(parts).await?, next).await??,
+        AdminRequest::ChangePeople(next) => {
+            mounts::change_people(leader(parts).await?, LogBody::ChangePeople(Box::new(next))).await??;
+        }
+        AdminRequest::Commit(body @ LogBody::EditPeople(_)) => {
+            mounts::change_people(leader(parts).await?, body).await??;
+        }
         AdminRequest::Commit(body) => commit(parts, body).await?,
         old @ (AdminRequest::SetLink(..)
         | AdminRequest::ChangeIdentities(_)

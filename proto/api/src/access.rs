@@ -146,7 +146,7 @@ pub struct TokenView {
     /// False while a new mount token does not work yet, because the nodes are counting the files in its
     /// directory.
     pub ready: bool,
-    /// Whether the directory of a mount token was deleted; `directory` is then its path at the token's
+    /// Whether the token's directory was deleted; `directory` is then its path at the token's
     /// creation. An administrator's restore revives the token.
     pub missing: bool,
     /// Whether this token belongs to an invitation that nobody has redeemed.
@@ -383,6 +383,17 @@ pub struct LoginRequest {
     pub password: Option<String>,
 }
 
+/// A home or a team folder, as its user sees it.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct FolderView {
+    /// Its name on the start page, as a bucket and on a laptop.
+    pub name: String,
+    /// Its present path.
+    pub path: String,
+    /// Whether the user may only read it.
+    pub read_only: bool,
+}
+
 /// The permissions of a token.
 #[derive(Default, Serialize, ToSchema)]
 pub struct Permitted {
@@ -396,6 +407,8 @@ pub struct Permitted {
     pub has_password: bool,
     /// That user's home, followed by the team folders.
     pub folders: Vec<String>,
+    /// The same folders, with their names and limits.
+    pub named_folders: Vec<FolderView>,
     /// The names of the users by their IDs; only for users, and for tokens that reach all files.
     #[schema(value_type = BTreeMap<String, String>)]
     pub user_names: BTreeMap<u32, String>,

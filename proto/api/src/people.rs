@@ -35,10 +35,85 @@ pub struct SavedUser {
     pub uid: u32,
     /// The primary group ID.
     pub gid: u32,
-    /// The other groups.
+    /// The other groups of which the user is a member without limits.
     pub groups: BTreeSet<String>,
+    /// All memberships, also those with limits.
+    #[serde(default)]
+    pub memberships: Vec<MembershipView>,
     /// The path of the home.
     pub home: String,
+    /// The name under which the user sees the home.
+    pub home_name: Option<String>,
+    /// Whether the home is gone; `home` is then the path at which it was recorded.
+    #[serde(default)]
+    pub home_missing: bool,
+}
+
+impl SavedUser {
+    /// Returns the memberships, of which release 0.6.0 states only `groups`.
+    pub fn all_memberships(&self) -> Vec<MembershipView> {
+        let is_described = |group: &String| self.memberships.iter().any(|known| known.group == *group);
+        let others = self
+            .groups
+            .iter()
+            .filter(|group| !is_described(group))
+            .map(|group| MembershipView {
+                user: self.name.clone(),
+                group: group.clone(),
+                ..MembershipView::default()
+            });
+        self.memberships.iter().cloned().chain(others).collect()
+    }
+}
+
+/// A user's place in a group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MembershipView {
+    /// The user.
+    pub user: String,
+    /// The group.
+    pub group: String,
+    /// Whether the user may only read the team folder.
+    pub read_only: bool,
+    /// The path of the only part of the team folder that the user reaches, if there is that limit.
+    pub only: Option<String>,
+    /// Whether that part is gone, or no longer in the team folder.
+    pub missing: bool,
+    /// The name under which the user sees the folder, if the group has one.
+    pub folder_name: Option<String>,
+}
+
+/// The limits of a membership.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct MembershipLimits {
+    /// The user may only read.
+    #[serde(default)]
+    pub read_only: bool,
+    /// The user reaches only this directory in the team folder. The path begins at the root.
+    pub only: Option<String>,
+}
+
+/// A request to change a user. What it omits stays.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UserChange {
+    /// The new name. The home keeps its path.
+    pub name: Option<String>,
+    /// The path of another home, which is created if it is missing. The files of the old one stay there.
+    pub home: Option<String>,
+}
+
+/// A request to change a group. What it omits stays.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct GroupChange {
+    /// The new name. The team folder keeps its path.
+    pub name: Option<String>,
+    /// The path of another team folder, which is created if it is missing. The old one keeps its files.
+    pub directory: Option<String>,
+    /// The quota of that folder.
+    pub quota_bytes: Option<u64>,
 }
 
 /// A user.
@@ -122,11 +197,17 @@ pub struct GroupView {
     pub gid: u32,
     /// The path of the team folder, if there is one.
     pub directory: Option<String>,
-    /// The names of the members.
+    /// Whether the team folder is gone; `directory` is then the path at which it was recorded.
+    #[serde(default)]
+    pub missing: bool,
+    /// The names of the members without limits.
     pub members: Vec<String>,
+    /// The members who may only read, or reach only a part of the folder.
+    #[serde(default)]
+    pub limited_members: Vec<MembershipView>,
 }
 
-/// A new group.
+/// A new or changed group.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct NewGroup {
     /// Present if the folder has files, whose permissions have not changed.
@@ -152,6 +233,64 @@ pub struct SavedPeople {
     pub former_groups: BTreeMap<u32, String>,
 }
 
+impl SavedPeople {
+    /// Returns a sentence for each ID or name of this backup that means somebody else in a `cluster`.
+    pub fn conflicts_with(&self, cluster: &SavedPeople) -> Vec<String> {
+        let mut conflicts = Vec::new();
+        for (kind, saved, present) in [
+            ("user", self.user_names(), cluster.user_names()),
+            ("group", self.group_names(), cluster.group_names()),
+        ] {
+            for (id, name) in saved {
+                if let Some(other) = present.get(&id).filter(|other| **other != name) {
+                    conflicts.push(format!(
+                        "the {kind} ID {id} is '{name}' in the backup, and '{other}' in the cluster"
+                    ));
+                }
+            }
+        }
+        let present = cluster.ids();
+        for (name, id) in self.ids() {
+            if let Some(other) = present.get(name).filter(|other| **other != id) {
+                conflicts.push(format!(
+                    "'{name}' is {id} in the backup, and {other} in the cluster"
+                ));
+            }
+        }
+        conflicts
+    }
+
+    /// Returns the names of the present and former users by their IDs.
+    fn user_names(&self) -> BTreeMap<u32, &str> {
+        let former = self.former_users.iter().map(|(uid, name)| (*uid, name.as_str()));
+        former
+            .chain(self.users.iter().map(|user| (user.uid, user.name.as_str())))
+            .collect()
+    }
+
+    /// Like [`SavedPeople::user_names`], for groups. A primary group with the ID of its user has that name.
+    fn group_names(&self) -> BTreeMap<u32, &str> {
+        let former = self.former_groups.iter().map(|(gid, name)| (*gid, name.as_str()));
+        let private = self.users.iter().filter(|user| user.gid == user.uid);
+        let private = private.map(|user| (user.gid, user.name.as_str()));
+        let teams = self.groups.iter().map(|group| (group.gid, group.name.as_str()));
+        former.chain(private).chain(teams).collect()
+    }
+
+    /// Describes the ID of each present user and group.
+    fn ids(&self) -> BTreeMap<&str, String> {
+        let users = self
+            .users
+            .iter()
+            .map(|user| (user.name.as_str(), format!("the user {}", user.uid)));
+        let groups = self
+            .groups
+            .iter()
+            .map(|group| (group.name.as_str(), format!("the group {}", group.gid)));
+        users.chain(groups).collect()
+    }
+}
+
 /// A request to choose a password, with either `link`, or `user` and `old_password`.
 #[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -164,4 +303,39 @@ pub struct PasswordRequest {
     pub old_password: Option<String>,
     /// The new password, of at least 8 characters and at most 256 bytes.
     pub password: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns users as a backup of 0.6.0 has them.
+    fn people(users: &[(&str, u32)]) -> SavedPeople {
+        let user = |(name, id): &(&str, u32)| json!({"name": name, "uid": id, "gid": 100, "groups": ["office"], "home": name});
+        serde_json::from_value(json!({"users": Vec::from_iter(users.iter().map(user))})).unwrap()
+    }
+
+    #[test]
+    fn ids_and_names_are_compared_both_ways() {
+        let backup = people(&[("anna", 2002), ("ben", 2003)]);
+        assert_eq!(backup.users[0].all_memberships()[0].group, "office");
+        assert!(
+            backup
+                .conflicts_with(&people(&[("ben", 2003), ("carl", 2004)]))
+                .is_empty()
+        );
+        assert_eq!(
+            backup.conflicts_with(&people(&[("ben", 2002)])),
+            [
+                "the user ID 2002 is 'anna' in the backup, and 'ben' in the cluster",
+                "'ben' is the user 2003 in the backup, and the user 2002 in the cluster"
+            ]
+        );
+        let mut removed = SavedPeople::default();
+        removed.former_users.insert(2003, "carl".into());
+        assert_eq!(backup.conflicts_with(&removed).len(), 1);
+        assert_eq!(removed.conflicts_with(&backup).len(), 1);
+    }
 }

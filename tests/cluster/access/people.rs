@@ -6,6 +6,7 @@ mod exits;
 mod guests;
 mod handover;
 mod laptops;
+mod memberships;
 mod studio;
 mod teams;
 

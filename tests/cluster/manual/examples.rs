@@ -125,7 +125,9 @@ pub fn people_recipe() -> String {
         ("add_anna", block(PEOPLE, "quorumfs user add anna")),
         ("invite_laptop", format!("{invite}\n")),
         ("join_laptop", format!("{}\n", join.replace("sudo ", ""))),
-        ("change_ben", block(PEOPLE, "quorumfs group join")),
+        ("limit_ben", block(PEOPLE, "--only office/acme")),
+        ("replace_folders", block(PEOPLE, "quorumfs group set")),
+        ("change_ben", block(PEOPLE, "quorumfs group leave")),
         ("remove_anna", block(PEOPLE, "quorumfs user remove")),
         ("share_with_guests", block(PEOPLE, "--upload 10GiB")),
     ])

@@ -20,6 +20,7 @@ mod choice;
 mod cluster;
 mod disk;
 mod local_attempt;
+mod people;
 mod plan;
 mod settings;
 mod sharing;
@@ -68,6 +69,8 @@ pub struct Restore {
     pub overwrite: bool,
     /// Whether to remove the entries that the generation lacks.
     pub delete: bool,
+    /// Whether to neither compare nor add the users and groups of the backup.
+    pub without_users: bool,
     /// Whether to write, or only to plan.
     pub mode: Mode,
 }
@@ -187,6 +190,7 @@ pub fn restore_into_cluster(
     let target = Target::in_cluster(&source, &cluster, &options.place_in_cluster(generation)?)?;
     let mut attempt = Attempt::begin(node, &cluster, &source, &target.to, options.mode)?;
     let mut plan = planned(&source, &target, options)?;
+    people::require_same_people(&cluster, &plan)?;
     let mut settings = Settings::plan(&cluster, &plan, &attempt)?;
     require_feasible(&plan)?;
     if options.mode != Mode::Write {

@@ -230,6 +230,9 @@ pub struct RestoreBackupArgs {
     /// settings stay.
     #[arg(long)]
     pub overwrite: bool,
+    /// Add no users and groups, and restore the files even if their IDs mean other people in the cluster.
+    #[arg(long)]
+    pub without_users: bool,
     /// Also delete what the generation lacks, except what the backup has omitted. Works only in a cluster,
     /// where a snapshot keeps the deleted files.
     #[arg(long)]

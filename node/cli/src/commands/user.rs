@@ -1,8 +1,9 @@
-//! `quorumfs user`: adds, lists and removes users, and exports them for a Samba server.
+//! `quorumfs user`: adds, lists, changes and removes users, and exports them for a Samba server.
 //!
 //! Only a link or an export goes to standard output, so that scripts can use it.
 
-use std::collections::BTreeSet;
+mod export;
+
 use std::io::IsTerminal as _;
 
 use anyhow::ensure;
@@ -10,13 +11,16 @@ use bytesize::ByteSize;
 use clap::Subcommand;
 use itertools::Itertools as _;
 use quorumfs_api::access::{LINK_SCOPE, PASSWORD_SCOPE, TokenView};
-use quorumfs_api::endpoints::{AddUser, ListGroups, ListTokens, ListUsers, RemoveUser, ResetPassword};
-use quorumfs_api::people::{GroupView, PasswordLink, RemovedUser, UserRequest, UserView};
+use quorumfs_api::endpoints::{AddUser, ChangeUser, ListTokens, ListUsers, RemoveUser, ResetPassword};
+use quorumfs_api::people::{PasswordLink, RemovedUser, SavedUser, UserChange, UserRequest, UserView};
 use quorumfs_api_client::{Node, present};
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::{confirm, print, printable, say, say_aside, text_table};
+use quorumfs_proto::token_role::TokenRole;
 
 use crate::credentials;
+use crate::local_accounts::{conflicts_of_user, warn_of};
+use crate::people_text::{folder, membership};
 use crate::values::{account_name, to_minutes};
 
 #[derive(Debug, Subcommand)]
@@ -44,6 +48,24 @@ pub enum UserAction {
     },
     /// List the users.
     List,
+    /// Give a user another name. The ID, the password and the path of the home stay.
+    Rename {
+        /// The user.
+        #[arg(value_parser = account_name)]
+        name: String,
+        /// The name with which the person logs in from now on.
+        #[arg(value_parser = account_name)]
+        new_name: String,
+    },
+    /// Give a user another home. The mounts and share links of the old one end, and its files stay there.
+    Set {
+        /// The user.
+        #[arg(value_parser = account_name)]
+        name: String,
+        /// The home, which is created if necessary.
+        #[arg(long, value_name = "DIRECTORY")]
+        home: String,
+    },
     /// End a user's password and logins, and print a link for choosing another.
     Password {
         /// The user.
@@ -61,7 +83,7 @@ pub enum UserAction {
         /// Move the home into that of this user, who then owns its files.
         #[arg(long, value_name = "USER", value_parser = account_name)]
         files_to: Option<String>,
-        /// Do not ask before share links end.
+        /// Do not ask before share links end, or tokens whose owner is this user ID.
         #[arg(long, short)]
         yes: bool,
     },
@@ -96,11 +118,46 @@ pub fn run(node: &Node, action: Option<&UserAction>, json: bool) -> anyhow::Resu
                     printable(&link.user.home)
                 );
                 show_link(&link);
+                warn_of(conflicts_of_user(&link.user));
                 say_aside!(
                     "if you use Samba, give its server the output of `quorumfs user export` with `systemd-sysusers -`, and \
                      run `smbpasswd -a {name}` there"
                 );
             })
+        }
+        UserAction::Rename { name, new_name } => {
+            let body = &UserChange {
+                name: Some(new_name.clone()),
+                home: None,
+            };
+            present(
+                &node.reply(ChangeUser { name, body })?,
+                json,
+                |user: SavedUser| {
+                    say!(
+                        "{name} is now called {new_name}, and keeps the home /{}.",
+                        printable(&user.home)
+                    );
+                    say_aside!(
+                        "if you use Samba, run `smbpasswd -x {name}; usermod -l {new_name} {name}; groupmod -n {new_name} \
+                     {name}; smbpasswd -a {new_name}` on its server"
+                    );
+                },
+            )
+        }
+        UserAction::Set { name, home } => {
+            let body = &UserChange {
+                name: None,
+                home: Some(home.clone()),
+            };
+            present(
+                &node.reply(ChangeUser { name, body })?,
+                json,
+                |user: SavedUser| {
+                    say!("The home of {name} is /{}.", printable(&user.home));
+                    say_aside!("a laptop mounts it after another `quorumfs invite NAME --user {name}`");
+                },
+            )
         }
         UserAction::Password { name } => {
             let link = node.reply(ResetPassword { name })?;
@@ -120,8 +177,11 @@ pub fn run(node: &Node, action: Option<&UserAction>, json: bool) -> anyhow::Resu
             files_to,
             yes,
         } => {
-            if links_to.is_none() && !yes && std::io::stdin().is_terminal() {
-                confirm_end_of_links(node, name)?;
+            if !yes && std::io::stdin().is_terminal() {
+                confirm_end_of_owned_tokens(node, name)?;
+                if links_to.is_none() {
+                    confirm_end_of_links(node, name)?;
+                }
             }
             let removed = node.reply(RemoveUser {
                 name,
@@ -130,12 +190,7 @@ pub fn run(node: &Node, action: Option<&UserAction>, json: bool) -> anyhow::Resu
             })?;
             present(&removed, json, |removed| report_removal(name, &removed))
         }
-        UserAction::Export => {
-            let (users, groups) = (node.call(ListUsers)?, node.call(ListGroups)?);
-            require_same_ids(&users, &groups)?;
-            print(&sysusers(&users, &groups));
-            Ok(())
-        }
+        UserAction::Export => export::run(node),
     }
 }
 
@@ -154,6 +209,32 @@ fn show_link(link: &PasswordLink) {
 fn lines(tokens: &[TokenView]) -> String {
     let line = |token| format!("\n  {}", printable(&credentials::of_token(token).text));
     tokens.iter().map(line).collect()
+}
+
+/// A machine or a service may use the same ID as the person.
+fn confirm_end_of_owned_tokens(node: &Node, name: &str) -> anyhow::Result<()> {
+    let Some(UserView { user, .. }) = node
+        .call(ListUsers)?
+        .into_iter()
+        .find(|one| one.user.name == name)
+    else {
+        return Ok(());
+    };
+    let prefix = format!("{}:", user.uid);
+    let mut owned = node.call(ListTokens)?;
+    owned.retain(|token| {
+        token.user.is_none()
+            && token.role == TokenRole::General
+            && token
+                .owner
+                .as_ref()
+                .is_some_and(|owner| owner.starts_with(&prefix))
+    });
+    if !owned.is_empty() {
+        say_aside!("these tokens act with the ID of {name}:{}", lines(&owned));
+        ensure!(confirm("They end too.")?, "nothing was changed");
+    }
+    Ok(())
 }
 
 fn confirm_end_of_links(node: &Node, name: &str) -> anyhow::Result<()> {
@@ -188,20 +269,25 @@ fn list(users: Vec<UserView>) {
     if users.is_empty() {
         return say!("There are no users; `quorumfs user add` adds one.");
     }
+    let has_lost_home = users.iter().any(|one| one.user.home_missing);
     let rows = users.into_iter().map(
         |UserView {
              user,
              password,
              last_use,
          }| {
-            let groups = user.groups.iter().join(",");
+            let memberships = user.all_memberships();
+            let groups = memberships
+                .iter()
+                .map(|one| membership(&one.group, one))
+                .join(",");
             [
                 user.name,
                 format!("{}:{}", user.uid, user.gid),
                 password,
                 to_minutes(last_use.as_deref()),
                 if groups.is_empty() { "-".into() } else { groups },
-                format!("/{}", user.home),
+                folder(&user.home, user.home_missing),
             ]
         },
     );
@@ -209,40 +295,7 @@ fn list(users: Vec<UserView>) {
         ["NAME", "ID", "PASSWORD", "USED", "GROUPS", "HOME"],
         rows,
     ));
-}
-
-/// Fails if this machine has one of the names with another ID. systemd-sysusers would keep that silently.
-fn require_same_ids(users: &[UserView], groups: &[GroupView]) -> anyhow::Result<()> {
-    for UserView { user, .. } in users {
-        let (name, uid) = (&user.name, user.uid);
-        ensure!(
-            nix::unistd::User::from_name(name)?.is_none_or(|local| local.uid.as_raw() == uid),
-            "this machine has a user '{name}' whose ID is not {uid}; give one of them another name or ID"
-        );
+    if has_lost_home {
+        say_aside!("a home is gone; restore it, or run `quorumfs user set NAME --home DIRECTORY`");
     }
-    for GroupView { name, gid, .. } in groups {
-        ensure!(
-            nix::unistd::Group::from_name(name)?.is_none_or(|local| local.gid.as_raw() == *gid),
-            "this machine has a group '{name}' whose ID is not {gid}; give one of them another name or ID"
-        );
-    }
-    Ok(())
-}
-
-/// Returns the lines of sysusers.d(5). The users cannot log in to that machine. Samba shares no home of a
-/// user whose home is `/`, the default.
-fn sysusers(users: &[UserView], groups: &[GroupView]) -> String {
-    let mut lines = Vec::from_iter(
-        groups
-            .iter()
-            .map(|group| format!("g {} {}\n", group.name, group.gid)),
-    );
-    let mut gids = BTreeSet::from_iter(groups.iter().map(|group| group.gid));
-    for UserView { user, .. } in users {
-        let name = &user.name;
-        lines.extend(gids.insert(user.gid).then(|| format!("g {name} {}\n", user.gid)));
-        lines.push(format!("u {name} {}:{} - /nonexistent\n", user.uid, user.gid));
-        lines.extend(user.groups.iter().map(|group| format!("m {name} {group}\n")));
-    }
-    lines.concat()
 }

@@ -113,7 +113,7 @@ pub enum AdminRequest {
     /// Records an attempt to restore a path from a backup, or with `None` the end of that restore.
     SetRestore(Vec<Name>, Option<Attempt>),
     /// Replaces the users and groups, unless another change came first.
-    ChangePeople(quorumfs_metadata::people::People),
+    ChangePeople(quorumfs_metadata::people::OldPeople),
     /// Records the use of an API token or of one of its links, with the size of an upload. A repetition
     /// counts that size twice, which only makes the link accept less.
     NoteUse(TokenId, Option<TokenId>, u64),

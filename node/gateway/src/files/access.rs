@@ -12,6 +12,7 @@ mod changes;
 mod check;
 mod decision;
 mod fate;
+mod memberships;
 mod past;
 mod reach;
 mod reads;
@@ -45,7 +46,6 @@ use super::{ClientHandle, Service};
 use crate::connections::ClientProgress;
 
 pub(crate) use self::changes::{CLOSED_MODE, Unlinked, marking};
-pub(crate) use self::check::MARK_PREFIX;
 pub(crate) use self::xattr_cache::XattrCache;
 
 pub(crate) const FILE_MODE: u16 = 0o666;
@@ -183,7 +183,7 @@ impl Access {
             .is_some_and(|is_valid| !is_valid.0())
         {
             return Err(CallError::Denied(
-                "the user has been removed, or has left a group".into(),
+                "the user has been removed, or has lost access to a folder".into(),
             ));
         }
         let call = call(Arc::clone(&self.filesystem));

@@ -29,6 +29,30 @@ impl Gateway {
         Ok(provide(access, path, owner).await?.1)
     }
 
+    /// Creates the directory at `path` and its missing parents as a client with `rights` would, unless it
+    /// exists.
+    ///
+    /// # Errors
+    /// As for [`Gateway::provide_directory`], and 403 if the client may not reach or create it.
+    #[quorumfs_macros::compiled_once]
+    pub async fn provide_directory_as(&self, rights: Rights, path: &[Name]) -> Result<(), ApiError> {
+        let access = self.access(rights).await?;
+        for _ in 0..ATTEMPTS_MAX + path.len() {
+            let (nearest, existing) = match locate_directory(&access, path).await? {
+                Directory::Found(_) => return Ok(()),
+                Directory::Missing { nearest, existing } => (nearest, existing),
+                Directory::Blocked { at, .. } => return Err(not_a_directory(&path[..=at])),
+            };
+            let next = &path[..=existing];
+            unless_outdated(
+                access
+                    .create(&nearest, next, NewKind::Directory, None, Vec::new())
+                    .await,
+            )?;
+        }
+        Err(changed_each_time())
+    }
+
     /// Returns the directory at `path`, if there is one.
     ///
     /// # Errors
@@ -189,10 +213,7 @@ async fn provide(
         let (nearest, existing) = match locate_directory(&access, path).await? {
             Directory::Found(found) => return Ok((found, false)),
             Directory::Missing { nearest, existing } => (nearest, existing),
-            Directory::Blocked { at, .. } => {
-                let message = format!("'/{}' is not a directory", display_names(&path[..=at]));
-                return Err(ErrorCode::NotADirectory.because(message));
-            }
+            Directory::Blocked { at, .. } => return Err(not_a_directory(&path[..=at])),
         };
         let is_last = existing + 1 == path.len();
         access.caller.rights.owner = owner.filter(|_| is_last);
@@ -203,4 +224,8 @@ async fn provide(
         }
     }
     Err(changed_each_time())
+}
+
+fn not_a_directory(path: &[Name]) -> ApiError {
+    ErrorCode::NotADirectory.because(format!("'/{}' is not a directory", display_names(path)))
 }

@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use quorumfs_proto::folder::Folder;
 use quorumfs_proto::permissions::{Owner, Reader, User, permits};
-use quorumfs_proto::{Acl, Attributes, Name, Timestamp};
+use quorumfs_proto::{Acl, Attributes, InodeNumber, Name, Timestamp};
+
+use super::error::{ApiError, CallError};
 
 /// The rights of a request.
 #[derive(Clone, Debug)]
@@ -25,7 +27,7 @@ pub struct Rights {
     /// The owner of the entries that the client creates. By default, they belong to the owner of their
     /// directory.
     pub owner: Option<Owner>,
-    /// The snapshots from before this time are hidden.
+    /// The snapshots from before this time are hidden. Each of a user's folders may begin later.
     pub horizon: Option<Timestamp>,
     /// Ends a request in progress whose user has lost these rights.
     pub validity: Option<Validity>,
@@ -57,10 +59,27 @@ impl Reach {
         self.folder_of(path).map(|folder| folder.path.len())
     }
 
-    /// Whether one of the folders is in the tree at `path`.
-    pub(crate) fn is_below(&self, path: &[Name]) -> bool {
-        self.0.iter().any(|folder| folder.path.starts_with(path))
+    /// Whether the directory `inode` at `path` is one of the folders. Another may just have taken its name.
+    pub(crate) fn has(&self, path: &[Name], inode: InodeNumber) -> bool {
+        self.0
+            .iter()
+            .any(|folder| folder.inode == inode && folder.path == path)
     }
+
+    /// Whether one of the folders lies below `path`.
+    pub(crate) fn is_below(&self, path: &[Name]) -> bool {
+        self.0
+            .iter()
+            .any(|folder| folder.path.len() > path.len() && folder.path.starts_with(path))
+    }
+}
+
+/// Returns the error for a change in a folder that the user may only read.
+pub(super) fn only_readable(folder: &Folder) -> CallError {
+    CallError::Denied(format!(
+        "you may only read the folder '{}'; an administrator can change that with `quorumfs group join`",
+        folder.name
+    ))
 }
 
 /// The identity against which modes and ACLs are checked.
@@ -118,6 +137,20 @@ impl Rights {
     /// Returns the folders of a user whose credential names no directory. They are that user's S3 buckets.
     pub(crate) fn folders(&self) -> Option<&[Folder]> {
         Some(&self.reach.as_ref().filter(|_| self.home.is_empty())?.0)
+    }
+
+    /// Stops a request before the work that precedes its first checked change, such as a snapshot or the
+    /// records of an S3 upload.
+    ///
+    /// # Errors
+    /// 403 if `path` is in a folder that the user may only read.
+    pub fn require_writable(&self, path: &[Name]) -> Result<(), ApiError> {
+        let folders = self.reach.iter().flat_map(|reach| reach.0.iter());
+        let around = folders.filter(|folder| path.starts_with(&folder.path));
+        match around.max_by_key(|folder| folder.path.len()) {
+            Some(folder) if folder.is_read_only => Err(only_readable(folder).into()),
+            _ => Ok(()),
+        }
     }
 
     /// Whether some of the live files in [`Rights::home`] may be out of reach.

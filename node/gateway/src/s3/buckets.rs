@@ -56,10 +56,8 @@ pub(super) async fn list(request: S3Request) -> Result<Response, S3Error> {
         }
     };
     if let Some(folders) = access.caller.rights.folders() {
-        for path in folders.iter().map(|folder| &folder.path) {
-            if let Some(name) = path.last() {
-                add(name, if_visible(access.resolve(path).await)?);
-            }
+        for folder in folders {
+            add(&folder.name, if_visible(access.resolve(&folder.path).await)?);
         }
     } else if let Some(home) = access.find_directory(&access.caller.rights.home).await? {
         let mut children = Entries::of(home.inode);

@@ -79,10 +79,13 @@ impl Identity {
     /// Returns the path of the holder's bucket with this name or alias.
     pub(super) fn path_of(&self, bucket: &Name) -> Vec<Name> {
         let bucket = &without_alias(bucket);
-        let folders = self.rights.folders().unwrap_or_default();
-        match folders.iter().find(|folder| folder.path.last() == Some(bucket)) {
+        let Some(folders) = self.rights.folders() else {
+            return self.rights.home.iter().chain([bucket]).cloned().collect();
+        };
+        match folders.iter().find(|folder| folder.name == *bucket) {
             Some(folder) => folder.path.clone(),
-            None => self.rights.home.iter().chain([bucket]).cloned().collect(),
+            // No folder can lie there. The top-level directory of that name may be one with another name.
+            None => vec![Name::of_snapshots(), bucket.clone()],
         }
     }
 }

@@ -55,6 +55,7 @@ pub(crate) async fn restore(
         let message = format!("the token is restricted to /{}/", display_names(&home));
         return Err(ErrorCode::NotPermitted.because(message));
     }
+    caller.rights.require_writable(&to)?;
     let access = caller.access().await?.building();
     let present = fs_result(access.resolve(&path).await)?.ok();
     let depth = usize::from(request.depth.unwrap_or(0)).min(path.len());

@@ -213,13 +213,14 @@ fn by_folder(context: &Context, token: &TokenRequest) -> Result<Vec<TokenRequest
     if context.feature_level() < level::LAPTOPS {
         return Err(ErrorCode::MembershipRefused.because(AdminError::upgrade_incomplete().to_string()));
     }
-    let people = context.view().people();
-    let folders = people.folders(people::rules::user(
-        &people,
-        token.user.as_deref().unwrap_or_default(),
-    )?);
-    Ok(Vec::from_iter(folders.map(|(_, path)| TokenRequest {
-        directory: Some(display(&joined(path))),
+    let (view, name) = (context.view(), token.user.as_deref().unwrap_or_default());
+    let folders = view.folders_of(people::rules::user(&view.people(), name)?);
+    let folders = folders.map_err(people::folders::unreadable)?;
+    if folders.is_empty() {
+        return Err(ErrorCode::NotFound.because(format!("all folders of {name} are gone")));
+    }
+    Ok(Vec::from_iter(folders.iter().map(|folder| TokenRequest {
+        directory: Some(display(&joined(&folder.path))),
         ..token.clone()
     })))
 }

@@ -5,11 +5,11 @@
 //! Invariant: it succeeds only once the token has its user and its provenance. Until then nobody learns the
 //! secret, so a token that lacks them gives no access.
 
-use quorumfs_metadata::{Credential, LogBody, Token, TokenId, TokenReach};
+use quorumfs_metadata::{Credential, Failure, LogBody, Token, TokenId, TokenReach};
 use quorumfs_node_cluster::administration::{AdminError, AdminRequest};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_shared::node::Node;
-use quorumfs_node_shared::people::{self, rules};
+use quorumfs_node_shared::people::{self, folders, rules};
 use quorumfs_proto::FsError;
 
 use super::leader::call_leader;
@@ -31,8 +31,11 @@ pub(super) async fn create_credential(
         return Ok(Err(error));
     }
     if let Some(holder) = &credential.user {
-        let given = people::update(&parts(node)?.context, &|people| {
-            people.give_token(id, holder).map_err(rules::not_given)
+        let given = people::update(&parts(node)?.context, &|draft| {
+            draft.give_token(id, holder).map_err(|failure| match failure {
+                Failure::Rejected(error) => rules::not_given(error),
+                Failure::Fault(fault) => folders::unreadable(fault),
+            })
         })
         .await;
         if given.is_err() {

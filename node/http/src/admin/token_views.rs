@@ -35,6 +35,10 @@ pub(super) struct PresentLink {
 }
 
 impl PresentLink {
+    pub(super) fn is_for_uploads(&self) -> bool {
+        self.record.upload_bytes_left.is_some()
+    }
+
     /// Whether it would end if its file or directory left the name.
     pub(super) fn depends_on_name(&self) -> bool {
         !self.has_ended && !self.is_out_of_reach && self.record.inode.is_some()
@@ -43,9 +47,7 @@ impl PresentLink {
 
 /// Describes what the record of a token states.
 pub(super) fn token_view(people: &People, id: TokenId, token: &Credential) -> TokenView {
-    let mut users = people.users.iter();
-    let user =
-        (token.user.as_ref()).and_then(|holder| users.find(|(_, user)| user.account == holder.account));
+    let user = (token.user.as_ref()).and_then(|holder| people.holder(holder.account));
     TokenView {
         id: format!("{:016x}", id.0),
         name: token.name.clone(),
@@ -57,7 +59,7 @@ pub(super) fn token_view(people: &People, id: TokenId, token: &Credential) -> To
         expires: token.expires.map(rfc3339),
         mount: token.is_for_mounts(),
         owner: token.owner.map(|owner| owner.to_string()),
-        user: user.map(|(name, _)| name.clone()),
+        user: user.map(|(name, ..)| name.to_string()),
         ready: true,
         has_contact_key: token.contact_key.is_some(),
         ..TokenView::default()
@@ -75,12 +77,15 @@ fn present_view(view: &View, id: TokenId, token: &Credential) -> Result<TokenVie
     let mut described = token_view(&view.people(), id, token);
     described.invited = (view.identities().invitations.get(&token.invitation.unwrap_or(id)))
         .is_some_and(|invitation| invitation.redeemed_by.is_none());
-    if let TokenReach::Mount { root } = token.reach {
+    let path = if let TokenReach::Mount { root } = token.reach {
         described.ready = view.is_mount_token_ready(id);
-        match view.directory_path(root, &token.directory)? {
-            Some(path) => described.directory = display(&joined(&path)),
-            None => described.missing = true,
-        }
+        view.directory_path(root, &token.directory)?
+    } else {
+        view.token_directory(token)?
+    };
+    match path {
+        Some(path) => described.directory = display(&joined(&path)),
+        None => described.missing = true,
     }
     Ok(described)
 }

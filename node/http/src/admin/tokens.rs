@@ -17,8 +17,9 @@ use axum::{Extension, Json};
 use quorumfs_api::access::{NewToken, S3Credentials, Scope, TokenRequest, TokenView};
 use quorumfs_api::endpoints;
 use quorumfs_api::identities::ContactKeyRequest;
-use quorumfs_metadata::people::{Holder, Holding, People};
+use quorumfs_metadata::people::{Holder, Holding, People, PersonalAccess};
 use quorumfs_metadata::{ClusterKey, Credential, LogBody, TokenId, TokenReach, TokenScope, View};
+use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_node_gateway::s3::syntax::key::alias_of;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::token_role::TokenRole;
@@ -32,6 +33,7 @@ use super::token_views::{all_tokens, link_view, listed_links, passwords, token_v
 use super::{RequestBody, Urls, blocking, parts, refusal};
 use crate::authorization::derived::{NO_SECRET, has_secret, s3_secret};
 use crate::authorization::requirement::token_scope;
+use crate::authorization::rights::personal_rights;
 use crate::authorization::{Authorizer, Caller, Person};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::files::Gateway;
@@ -152,10 +154,18 @@ pub(super) async fn create_token(
     let parts = parts(node)?;
     let id = text.id;
     let mut people = Arc::default();
+    let mut access = None;
     let mut holder = None;
     if let Some(name) = request.user.clone() {
-        people = confirmed_view(parts).await?.people();
-        holder = Some(fit_to_user(&people, &name, &mut request)?);
+        let view = confirmed_view(parts).await?;
+        people = view.people();
+        access = view
+            .personal_access(rules::user(&people, &name)?.account)
+            .map_err(unreadable)?;
+        let access = access
+            .as_ref()
+            .ok_or_else(|| unreadable("a user has no account"))?;
+        holder = Some(fit_to_user(&people, access, &name, &mut request)?);
     }
     let credential = Credential {
         user: holder,
@@ -170,7 +180,12 @@ pub(super) async fn create_token(
         s3: None,
         view: token_view(&people, id, &credential),
     };
-    // A user may not be permitted to create it.
+    if let Some(access) = access
+        .as_ref()
+        .filter(|_| !request.mount && !credential.directory.is_empty())
+    {
+        (gateway.provide_directory_as(personal_rights(access, &[]), &credential.directory)).await?;
+    }
     if !request.mount
         && request.user.is_none()
         && !credential.directory.is_empty()
@@ -187,10 +202,10 @@ pub(super) async fn create_token(
     if request.s3 {
         let (key, _) = key_and_view(parts).await?;
         created.s3 = Some(credentials_of(&key, id, &credential, urls));
-        if let Some(name) = &request.user
+        if let Some(access) = &access
             && credential.directory.is_empty()
         {
-            created.warning = alias_advice(&people, name);
+            created.warning = alias_advice(access);
         }
     }
     created.view.ready = token_store::store_if(node, id, &credential, request.hold).await?;
@@ -201,17 +216,25 @@ pub(super) async fn create_token(
     Ok(created)
 }
 
-/// Names the aliases of those buckets of the user `name` that need one.
-fn alias_advice(people: &People, name: &str) -> Option<String> {
-    let folders = people.folders(people.users.get(name)?);
-    let aliases: Vec<_> = folders.filter_map(|(_, path)| alias_of(path.last()?)).collect();
+/// Names the aliases of those buckets of a user that need one.
+fn alias_advice(access: &PersonalAccess) -> Option<String> {
+    let aliases: Vec<_> = access
+        .folders
+        .iter()
+        .filter_map(|folder| alias_of(&folder.name))
+        .collect();
     let advice = "where a client rejects the name of a bucket as too short, use";
     (!aliases.is_empty()).then(|| format!("{advice} {}", aliases.join(" or ")))
 }
 
 /// Gives `request` the owner and the directory of a token of the user `name`. Returns that user, with what
-/// the token is for.
-fn fit_to_user(people: &People, name: &str, request: &mut TokenRequest) -> Result<Holder, ApiError> {
+/// the token is for. A mount of a folder that the user may only read gets the scope `read`.
+fn fit_to_user(
+    people: &People,
+    access: &PersonalAccess,
+    name: &str,
+    request: &mut TokenRequest,
+) -> Result<Holder, ApiError> {
     let user = rules::user(people, name)?;
     if request.owner.is_some() || request.scope == Scope::Admin {
         return Err(
@@ -219,18 +242,28 @@ fn fit_to_user(people: &People, name: &str, request: &mut TokenRequest) -> Resul
         );
     }
     let path = match request.directory.as_deref() {
-        None if request.mount => user.home.clone(),
+        None if request.mount => {
+            let home = access.folders.iter().find(|folder| folder.kind.gid().is_none());
+            home.ok_or_else(|| no_directory(&user.home.directory.path))?
+                .path
+                .clone()
+        }
         path => directory(path.unwrap_or_default())?,
     };
-    let around = people
-        .folders(user)
-        .filter(|(_, folder)| path.starts_with(folder));
+    let around = access
+        .folders
+        .iter()
+        .filter(|folder| path.starts_with(&folder.path));
     let mut owner = user.owner;
-    let holding = match around.max_by_key(|(_, folder)| folder.len()) {
-        Some((group, _)) if request.mount => {
+    let holding = match around.max_by_key(|folder| folder.path.len()) {
+        Some(folder) if request.mount => {
+            if folder.is_read_only {
+                request.scope = Scope::Read;
+            }
+            let gid = folder.kind.gid();
             // The mount shows this group as that of its local user, who thereby is a member.
-            owner.gid = group.map_or(owner.gid, |group| people.groups[group].gid);
-            Holding::Mount(group.cloned())
+            owner.gid = gid.unwrap_or(owner.gid);
+            Holding::Mount(gid.and_then(|gid| people.group_with(gid)).map(String::from))
         }
         None if request.mount || !path.is_empty() => {
             let message = format!(
@@ -402,11 +435,11 @@ pub(super) async fn remove(node: &Node, id: TokenId) -> Result<(), ApiError> {
     }
     let people = parts.context.view().people();
     if let Some((name, _, Holding::Account)) = people.holder(id) {
-        return people::update(&parts.context, &|people| {
-            let password = &mut rules::user_mut(people, name)?.password;
-            password.signing_key = None;
-            password.link = None;
-            Ok(())
+        return people::update(&parts.context, &|draft| {
+            rules::change_user(draft, name, |user| {
+                user.password.signing_key = None;
+                user.password.link = None;
+            })
         })
         .await;
     }
@@ -441,12 +474,24 @@ async fn grant(
     let view = confirmed_view(parts(&node)?).await?;
     let id = parse_token_id(&id)
         .filter(|id| matches!(view.token(*id), Ok(Some(token)) if token.reach == TokenReach::OwnDirectories));
+    let overlap = view
+        .overlapping_folder(std::slice::from_ref(name), "")
+        .map_err(unreadable)?;
     drop(view);
     let id = id.ok_or_else(|| {
         ErrorCode::NoSuchToken
             .because("there is no token with this ID that reaches only its own directories")
             .hint("`quorumfs token list` shows them; other tokens keep the directory with which they were created")
     })?;
+    if let Some(overlap) = overlap {
+        let path = display(&joined(&overlap.path));
+        return Err(ErrorCode::InvalidPath
+            .because(format!(
+                "the token would reach all files in /{path}, the folder of '{}'",
+                overlap.owner
+            ))
+            .hint("if that is intended, create a token with --directory"));
+    }
     gateway.grant_directory(id.0, name).await?;
     Ok(StatusCode::NO_CONTENT)
 }

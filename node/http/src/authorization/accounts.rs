@@ -167,14 +167,11 @@ impl Authorizer {
             link: None,
             issued: before.issued,
         };
-        people::update(&parts(&self.node)?.context, &|people| {
-            let user = people
-                .users
-                .get_mut(&name)
-                .filter(|user| user.account == proof.id);
-            let user = user.filter(|user| [&before, &next].contains(&&user.password));
-            user.ok_or_else(ended)?.password = next.clone();
-            Ok(())
+        people::update(&parts(&self.node)?.context, &|draft| {
+            let user = draft.users.get(&name).filter(|user| user.account == proof.id);
+            user.filter(|user| [&before, &next].contains(&&user.password))
+                .ok_or_else(ended)?;
+            people::rules::change_user(draft, &name, |user| user.password = next.clone())
         })
         .await?;
         let view = self.view()?;

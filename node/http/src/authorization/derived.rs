@@ -27,7 +27,9 @@ use subtle::ConstantTimeEq as _;
 use super::freshness::REVOCATION_DELAY_MAX;
 use super::own_token::OwnToken;
 use super::requirement::Requirement;
-use super::{Authorizer, Permission, mac, refused, request_token, rights_of, unreadable};
+pub(crate) use super::rights::NO_SECRET;
+use super::rights::rights_of;
+use super::{Authorizer, Permission, mac, refused, request_token, unreadable};
 use quorumfs_node_shared::node::Node;
 use quorumfs_node_shared::token_text::parse_token_id;
 
@@ -41,8 +43,6 @@ const S3_SECRET_BYTES: usize = 20;
 
 /// The issuer of links on a node that requires no credentials. Only such a node accepts them.
 pub(crate) const NOBODY: TokenId = TokenId(0);
-/// A digest that no secret has.
-pub(crate) const NO_SECRET: Sha256 = Sha256([0; 32]);
 
 /// Returns the secret S3 key of the token with this ID and digest.
 pub(crate) fn s3_secret(key: &ClusterKey, id: TokenId, digest: &Sha256) -> String {
@@ -77,13 +77,15 @@ pub(crate) fn reaches(rights: &Rights, path: &[Name]) -> bool {
     path.starts_with(&rights.home) && rights.top_depth(path) <= path.len()
 }
 
-/// Returns the rights with which the links of `issuer` are served, unless it has ended.
+/// Returns the rights with which the links of `issuer` are served, unless it has ended or lost its
+/// directory.
 pub(crate) fn issuer_rights(
     node: &Arc<Node>,
     view: &View,
     issuer: TokenId,
 ) -> Result<Option<Rights>, ApiError> {
     match view.token(issuer).map_err(unreadable)? {
+        Some(token) if view.token_directory(&token).map_err(unreadable)?.is_none() => Ok(None),
         Some(token) => rights_of(node, view, issuer, &token),
         None => Ok((issuer == NOBODY).then(|| Rights::unchecked(&[]))),
     }
@@ -252,9 +254,12 @@ impl Credentials for Authorizer {
             let name = name.clone();
             // There may be thousands of tokens.
             let search = quorumfs_runtime::blocking(move || {
-                let homes = view.tokens()?.into_iter().map(|(_, token)| token.directory);
+                let mut homes = Vec::new();
+                for (_, token) in view.tokens()? {
+                    homes.extend(view.token_directory(&token)?);
+                }
                 let in_home = |home: Vec<Name>| [home, vec![name.clone()]].concat();
-                let mut paths = BTreeSet::from_iter(homes.chain([Vec::new()]).map(in_home));
+                let mut paths = BTreeSet::from_iter(homes.into_iter().chain([Vec::new()]).map(in_home));
                 let public = view
                     .public_buckets()
                     .filter(|(_, path)| path.last() == Some(&name));
@@ -281,6 +286,9 @@ fn identity(secret: Option<String>, scope: TokenScope, rights: Rights) -> Identi
                 return Err(ErrorCode::NotPermitted
                     .because("a user's buckets are the home and the team folders")
                     .hint("create a key with a directory to have buckets in one of them"));
+            }
+            if scope == TokenScope::Write {
+                rights.require_writable(path)?;
             }
             permission.require(&Requirement::Files(scope, path.to_vec()))
         }),

@@ -10,7 +10,7 @@ use axum::http::header::{HeaderMap, HeaderValue, SET_COOKIE};
 use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
-use quorumfs_api::access::{LoginRequest, Permitted};
+use quorumfs_api::access::{FolderView, LoginRequest, Permitted};
 use quorumfs_api::endpoints;
 use quorumfs_api::people::PasswordRequest;
 use quorumfs_metadata::people::People;
@@ -114,11 +114,15 @@ async fn permission(
         add_names(&mut permitted, &people);
     }
     if let Some((person, reach)) = person.zip(rights.reach) {
-        permitted.folders = reach
-            .0
-            .iter()
-            .map(|folder| display(&joined(&folder.path)))
-            .collect();
+        for folder in reach.0.iter() {
+            let path = display(&joined(&folder.path));
+            permitted.folders.push(path.clone());
+            permitted.named_folders.push(FolderView {
+                name: display(folder.name.as_bytes()),
+                path,
+                read_only: folder.is_read_only,
+            });
+        }
         permitted.user = Some(person.name);
         permitted.has_password = person.has_password;
     }
@@ -140,7 +144,7 @@ fn add_names(permitted: &mut Permitted, people: &People) {
         .groups
         .iter()
         .map(|(name, group)| (group.gid, name.clone()));
-    permitted.group_names = people.former_groups.clone();
+    permitted.group_names = people.former_groups.clone().into_iter().collect();
     (permitted.group_names).extend(
         private
             .map(|(name, user)| (user.owner.gid, name.clone()))

@@ -24,9 +24,10 @@ pub mod own_token;
 pub(crate) mod passwords;
 pub(crate) mod presented;
 pub(crate) mod requirement;
+pub(crate) mod rights;
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -40,11 +41,10 @@ use parking_lot::Mutex;
 use quorumfs_metadata::backups::JobSettings;
 use quorumfs_metadata::machines::CredentialId;
 use quorumfs_metadata::people::{Holding, People};
-use quorumfs_metadata::{ClusterKey, Credential, TokenId, TokenReach, TokenScope, View};
+use quorumfs_metadata::{ClusterKey, Credential, TokenId, TokenScope, View};
 use quorumfs_node_shared::sightings::key_of;
-use quorumfs_proto::permissions::User;
 use quorumfs_proto::scope::Owner;
-use quorumfs_proto::{Machine, Name, Timestamp, machine};
+use quorumfs_proto::{Machine, Name, machine};
 use quorumfs_runtime::this_machine;
 use quorumfs_runtime::tls::{ClientCertificate, REVOKED};
 use ring::hmac;
@@ -55,6 +55,7 @@ use self::own_token::OwnToken;
 use self::passwords::Passwords;
 use self::presented::{Basic, cookies};
 use self::requirement::{Requirement, Target, first_segment};
+use self::rights::rights_of;
 use super::parts;
 use quorumfs_node_cluster::logging::RecentMessages;
 use quorumfs_node_gateway::connections::Requester;
@@ -62,7 +63,7 @@ use quorumfs_node_gateway::dav::is_same_name;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::origin::{OwnCredential, is_from_own_script, needs_preflight};
 use quorumfs_node_gateway::files::path::{display, joined};
-use quorumfs_node_gateway::files::{Actor, MountCertificate, Reach, Rights, Unprivileged, Validity};
+use quorumfs_node_gateway::files::{MountCertificate, Rights, Unprivileged};
 use quorumfs_node_shared::node::{Node, OPEN_WARNING};
 use quorumfs_node_shared::roles::{Role, role_of};
 use quorumfs_node_shared::token_text::TokenText;
@@ -451,69 +452,6 @@ impl Authorizer {
     fn view(&self) -> Result<View, ApiError> {
         Ok(parts(&self.node)?.context.view())
     }
-}
-
-/// Returns the rights that `token` gives to requests, S3 keys and links alike, or `None` if it has expired.
-fn rights_of(
-    node: &Arc<Node>,
-    view: &View,
-    id: TokenId,
-    token: &Credential,
-) -> Result<Option<Rights>, ApiError> {
-    if token
-        .expires
-        .is_some_and(|expires| expires <= Timestamp::from(SystemTime::now()))
-    {
-        return Ok(None);
-    }
-    let mut rights = Rights::unchecked(&token.directory);
-    let people = view.people();
-    if let Some((_, user, _)) = people.holder(id)
-        && let Some((actor, folders)) = people.standing(id)
-    {
-        let account = view.token(user.account).map_err(unreadable)?;
-        return Ok(account.map(|account| Rights {
-            reach: Some(Reach(folders.into())),
-            owner: Some(Owner {
-                uid: actor.uid,
-                gid: actor.gid,
-            }),
-            validity: Some(validity(node, people.epoch, id, user.account, actor.clone())),
-            actor: Actor::User(actor),
-            horizon: Some(account.created),
-            ..rights
-        }));
-    }
-    rights.owner = token.owner;
-    // The token of share links stands for administrators and certificates.
-    if token.scope < TokenScope::Admin && token.secret != derived::NO_SECRET {
-        rights.horizon = Some(token.created);
-        rights.limited_to = (token.reach == TokenReach::OwnDirectories).then_some(id.0);
-        // Root passes every check on a mount too.
-        if let Some(user) = rights.owner.filter(|owner| owner.uid != 0) {
-            rights.actor = Actor::User(user.into());
-        }
-    }
-    Ok(Some(rights))
-}
-
-/// Returns the check that the token `id`, which was admitted as `actor`, still belongs to the user with this
-/// `account`, and has lost no group. A removed user's tokens live on if their links are handed over.
-fn validity(node: &Arc<Node>, epoch: u64, id: TokenId, account: TokenId, actor: User) -> Validity {
-    let node = node.clone();
-    Validity(Arc::new(move || {
-        let people = node
-            .parts()
-            .map(|parts| parts.context.view().people())
-            .unwrap_or_default();
-        let is_same_user = || {
-            people
-                .holder(id)
-                .is_some_and(|(_, user, _)| user.account == account)
-        };
-        let has_all = |(now, _): (User, _)| actor.groups.iter().all(|gid| now.groups.contains(gid));
-        people.epoch == epoch || (is_same_user() && people.standing(id).is_some_and(has_all))
-    }))
 }
 
 fn mac(key: &ClusterKey, parts: [&[u8]; 3]) -> hmac::Tag {

@@ -222,6 +222,7 @@ impl RowWriter {
             LogBody::ChangeBackupJob { id, change } => self.change_backup_job(*id, change)?,
             LogBody::SetRestore { path, attempt } => self.set_restore(path, attempt.as_ref())?,
             LogBody::ChangePeople(next) => self.change_people(next)?,
+            LogBody::EditPeople(edit) => self.edit_people(edit)?,
             LogBody::NoteUse { token, link, bytes } => self.note_use(*token, *link, *bytes)?,
             LogBody::ObserveTime { reading, state } => self.observe_time(*reading, state),
             LogBody::SetTimeBack => {
@@ -258,6 +259,9 @@ impl RowWriter {
         self.begin_places();
         if reaches(level::LINKED_NAMES) {
             self.anchor_earlier_links()?;
+        }
+        if reaches(level::FOLDERS) {
+            self.anchor_folders()?;
         }
         if before < level::AUDITS && level >= level::AUDITS {
             self.initialize_root_times()?;

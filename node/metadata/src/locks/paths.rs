@@ -18,8 +18,7 @@ use crate::view::View;
 impl View {
     /// Returns the name of the user `uid`, unless that user was removed.
     pub fn user_name(&self, uid: u32) -> Option<String> {
-        let mut users = self.summary.people.users.iter();
-        users.find_map(|(name, user)| (user.owner.uid == uid).then(|| name.clone()))
+        self.summary.people.user_with(uid).map(String::from)
     }
 
     /// Whether the user who has taken `lock` was removed. Asking this each time also covers a lock that a

@@ -5,12 +5,15 @@ use std::sync::Arc;
 
 use quorumfs_proto::{Acl, AclKind, Sha256, Timestamp};
 
+use super::records::User;
+use super::roster::People;
 use super::tables::LastUses;
-use super::{People, User};
 use crate::fault::{Failure, StorageFault};
 use crate::store::overlay::KeyRange;
 use crate::tables::{Inodes, Tokens, Xattrs};
 use crate::tokens::TokenId;
+use crate::tokens::credential::Credential;
+use crate::tokens::tables::MountTokens;
 use crate::view::View;
 
 impl View {
@@ -19,17 +22,29 @@ impl View {
         self.summary.people.clone()
     }
 
-    /// Returns the users and groups without the tokens that have been revoked since their last change.
-    pub fn people_with_live_tokens(&self) -> Result<People, StorageFault> {
-        let mut people = People::clone(&self.summary.people);
-        for user in people.users.values_mut() {
-            for id in user.tokens.keys().copied().collect::<Vec<_>>() {
-                if self.mount_token(id).is_none() && !self.contains::<Tokens>(&id)? {
-                    user.tokens.remove(&id);
-                }
+    /// Returns `user` without the tokens that have been revoked.
+    pub(super) fn without_revoked_tokens(&self, user: &User) -> Result<User, StorageFault> {
+        let mut live = user.clone();
+        for id in user.tokens.keys() {
+            if self.mount_token(*id).is_none() && !self.contains::<Tokens>(id)? {
+                live.tokens.remove(id);
             }
         }
-        Ok(people)
+        Ok(live)
+    }
+
+    /// Returns the API tokens and mount tokens that belong to no user.
+    pub fn impersonal_credentials(&self) -> Result<Vec<(TokenId, Credential)>, StorageFault> {
+        let mut ids = self.collect_keys::<Tokens>(KeyRange::ALL, usize::MAX)?;
+        ids.extend(self.collect_keys::<MountTokens>(KeyRange::ALL, usize::MAX)?);
+        let mut found = Vec::new();
+        for id in ids
+            .into_iter()
+            .filter(|id| self.summary.people.holder(*id).is_none())
+        {
+            found.extend(self.credential(id)?.map(|credential| (id, credential)));
+        }
+        Ok(found)
     }
 
     /// Returns the digest of the signing key, with which a password is stored.

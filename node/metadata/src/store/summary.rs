@@ -16,7 +16,7 @@ use crate::limits::check_feature_level;
 use crate::objects::state::ObjectState;
 use crate::omissions::index::OmissionIndex;
 use crate::people::People;
-use crate::people::tables::PeopleRow;
+use crate::people::tables::load_people;
 use crate::quotas::state::QuotaState;
 use crate::sessions::state::SessionState;
 use crate::snapshots::state::SnapshotCatalog;
@@ -87,7 +87,7 @@ impl Summary {
             links: LinkedDirectories::load(layers)?,
             objects: ObjectState::load(layers)?,
             omissions: OmissionIndex::load(layers)?,
-            people: Arc::new(layers.get::<PeopleRow>(&())?.unwrap_or_default()),
+            people: Arc::new(load_people(layers)?),
             quotas: QuotaState::load(layers)?,
             scopes: Arc::new(ScopeIndex::load(layers)?),
             snapshots: SnapshotCatalog::load(layers)?,

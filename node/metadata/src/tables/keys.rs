@@ -110,6 +110,16 @@ impl Key for Vec<u8> {
     }
 }
 
+impl Key for String {
+    fn write(&self, out: &mut KeyBytes) {
+        out.extend_from_slice_copy(self.as_bytes());
+    }
+
+    fn read(rest: &mut &[u8]) -> Option<Self> {
+        String::from_utf8(Vec::<u8>::read(rest)?).ok()
+    }
+}
+
 impl Key for Name {
     fn write(&self, out: &mut KeyBytes) {
         out.extend_from_slice_copy(self.as_bytes());

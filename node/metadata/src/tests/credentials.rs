@@ -1,15 +1,14 @@
 //! The record of a credential: the entries of 0.6.0 and the new entry give the same one, at either level.
 
-use std::collections::BTreeMap;
-
 use quorumfs_proto::command::NewKind;
 use quorumfs_proto::scope::{Owner, Scope};
 use quorumfs_proto::token_role::{TokenRole, VolumePurpose};
 use quorumfs_proto::*;
 
+use super::people::{edit, user_at};
 use super::support::*;
 use crate::identities::{Ancestor, Identities, InvitationRecord, Provenance};
-use crate::people::{Holder, Holding, Password, People, User};
+use crate::people::{Draft, Holder, Holding};
 use crate::store::overlay::KeyRange;
 use crate::tables::{Rows, Tokens};
 use crate::tokens::layouts::Stored;
@@ -33,27 +32,35 @@ fn node_at(level: u32) -> Node {
         node.entry(create(InodeNumber::ROOT, "d", NewKind::Directory)),
         DIRECTORY
     );
-    apply_all(&mut node, [people(1, "anna", ACCOUNT, None)]);
+    edit(&mut node, |draft| {
+        draft.set_user("anna", Some(user_at(draft.view(), OWNER, ACCOUNT, "d")))
+    });
     node
 }
 
-/// Returns the entry that leaves one user, who has `ID` for `holding`.
-fn people(epoch: u64, name: &str, account: TokenId, holding: Option<Holding>) -> LogBody {
-    let mut tokens = BTreeMap::from([(account, Holding::Account)]);
-    tokens.extend(holding.map(|holding| (ID, holding)));
-    let user = User {
-        owner: OWNER,
-        groups: Default::default(),
-        home: Vec::new(),
-        account,
-        password: Password::default(),
-        tokens,
-    };
-    LogBody::ChangePeople(Box::new(People {
-        epoch,
-        users: [(name.to_string(), user)].into(),
-        ..People::default()
-    }))
+/// A step by which 0.6.0 creates a token.
+#[derive(Clone)]
+enum Step {
+    Entry(Box<LogBody>),
+    /// Gives `ID` to `anna`, with the entry of the node's level.
+    Give(Holding),
+}
+
+impl From<LogBody> for Step {
+    fn from(body: LogBody) -> Step {
+        Step::Entry(Box::new(body))
+    }
+}
+
+fn take_steps(node: &mut Node, steps: &[Step]) {
+    for step in steps {
+        match step.clone() {
+            Step::Entry(body) => apply_all(node, [*body]),
+            Step::Give(holding) => edit(node, |draft| {
+                draft.give_token(ID, &of_anna(holding).unwrap()).unwrap()
+            }),
+        }
+    }
 }
 
 fn apply_all(node: &mut Node, bodies: impl IntoIterator<Item = LogBody>) {
@@ -132,11 +139,11 @@ fn of_anna(holding: Holding) -> Option<Holder> {
 }
 
 /// Returns each kind of credential, with the entries by which 0.6.0 creates it.
-fn kinds() -> Vec<(Credential, Vec<LogBody>)> {
-    let recorded = LogBody::SetProvenance {
+fn kinds() -> Vec<(Credential, Vec<Step>)> {
+    let recorded = Step::from(LogBody::SetProvenance {
         id: ID,
         provenance: provenance(),
-    };
+    });
     vec![
         (
             Credential {
@@ -149,9 +156,10 @@ fn kinds() -> Vec<(Credential, Vec<LogBody>)> {
                 LogBody::SetToken {
                     id: ID,
                     token: Some(token("volumes of b", TokenScope::Admin)),
-                },
+                }
+                .into(),
                 recorded.clone(),
-                LogBody::SetContactKey { id: ID, key: KEY },
+                LogBody::SetContactKey { id: ID, key: KEY }.into(),
             ],
         ),
         (
@@ -159,10 +167,13 @@ fn kinds() -> Vec<(Credential, Vec<LogBody>)> {
                 reach: TokenReach::OwnDirectories,
                 ..Credential::new(SECRET, "limited".into(), TokenScope::Read)
             },
-            vec![LogBody::SetLimitedToken {
-                id: ID,
-                token: token("limited", TokenScope::Read),
-            }],
+            vec![
+                LogBody::SetLimitedToken {
+                    id: ID,
+                    token: token("limited", TokenScope::Read),
+                }
+                .into(),
+            ],
         ),
         (
             Credential {
@@ -176,8 +187,9 @@ fn kinds() -> Vec<(Credential, Vec<LogBody>)> {
                     id: ID,
                     token: token("script", TokenScope::Write),
                     owner: OWNER,
-                },
-                people(2, "anna", ACCOUNT, Some(Holding::Api)),
+                }
+                .into(),
+                Step::Give(Holding::Api),
                 recorded.clone(),
             ],
         ),
@@ -190,7 +202,10 @@ fn kinds() -> Vec<(Credential, Vec<LogBody>)> {
                 provenance: provenance(),
                 ..mount_credential("volume on b for later use", TokenScope::Write)
             },
-            vec![mount_creation("volume on b for later use", false, None), recorded],
+            vec![
+                mount_creation("volume on b for later use", false, None).into(),
+                recorded,
+            ],
         ),
         (
             Credential {
@@ -199,8 +214,8 @@ fn kinds() -> Vec<(Credential, Vec<LogBody>)> {
                 ..mount_credential("laptop", TokenScope::Read)
             },
             vec![
-                mount_creation("laptop", true, Some(OWNER)),
-                people(2, "anna", ACCOUNT, Some(Holding::Mount(None))),
+                mount_creation("laptop", true, Some(OWNER)).into(),
+                Step::Give(Holding::Mount(None)),
             ],
         ),
     ]
@@ -227,16 +242,19 @@ fn old_entries_and_the_new_one_give_the_same_record() {
         for raised_after in 0..=entries.len() {
             let mut old = node_at(level::OLDEST);
             let (before, after) = entries.split_at(raised_after);
-            apply_all(&mut old, before.to_vec());
+            take_steps(&mut old, before);
             assert!(!is_whole(&old));
             old.apply(LogBody::RaiseFeatureLevel {
                 level: level::CREDENTIALS,
             });
-            apply_all(&mut old, after.to_vec());
+            take_steps(&mut old, after);
             assert_eq!(record(&old), credential, "raised after {raised_after}");
             assert_eq!(is_whole(&old), !after.is_empty());
             let view = old.view();
-            assert_eq!(view.people(), new.view().people());
+            assert_eq!(
+                view.people().users["anna"].tokens,
+                new.view().people().users["anna"].tokens
+            );
             assert_eq!(view.provenance(ID).unwrap(), credential.provenance);
             assert_eq!(view.token(ID).unwrap().is_none(), credential.is_for_mounts());
             assert_eq!(view.is_mount_token_ready(ID), new.view().is_mount_token_ready(ID));
@@ -249,7 +267,7 @@ fn old_entries_and_the_new_one_give_the_same_record() {
 fn changed_record_keeps_its_facts_and_leaves_no_old_row() {
     for (credential, entries) in kinds() {
         let mut node = node_at(level::OLDEST);
-        apply_all(&mut node, entries);
+        take_steps(&mut node, &entries);
         let invitation = InvitationRecord {
             secret: SECRET,
             node: None,
@@ -291,6 +309,8 @@ fn creation_is_whole_or_has_no_effect() {
     );
 
     let mut node = node_at(level::CREDENTIALS);
+    let mut removal = Draft::new(node.view());
+    removal.set_user("anna", None);
     apply_all(
         &mut node,
         [
@@ -322,7 +342,7 @@ fn creation_is_whole_or_has_no_effect() {
     }
     // This change was decided before the user had the tokens, and would revoke them.
     assert_eq!(
-        node.apply(people(2, "anna", ACCOUNT, None)).result,
+        node.apply(removal.into_entry().unwrap()).result,
         rejection(FsError::Stale)
     );
 }
@@ -336,13 +356,14 @@ fn record_follows_its_token_to_an_heir() {
     };
     let heir = TokenId(8);
     let holding = Holding::Links(OWNER, Default::default());
-    apply_all(
-        &mut node,
-        [
-            creation(ID, &personal),
-            people(3, "ben", heir, Some(holding.clone())),
-        ],
-    );
+    apply_all(&mut node, [creation(ID, &personal)]);
+    let without_token = user_at(&node.view(), OWNER, heir, "d");
+    let mut ben = without_token.clone();
+    ben.tokens.insert(ID, holding.clone());
+    edit(&mut node, |draft| {
+        draft.set_user("anna", None);
+        draft.set_user("ben", Some(ben));
+    });
     assert_eq!(
         record(&node).user,
         Some(Holder {
@@ -352,6 +373,6 @@ fn record_follows_its_token_to_an_heir() {
     );
     let account = node.view().token(heir).unwrap().unwrap();
     assert_eq!(account.user.map(|holder| holder.holding), Some(Holding::Account));
-    apply_all(&mut node, [people(4, "ben", heir, None)]);
+    edit(&mut node, |draft| draft.set_user("ben", Some(without_token)));
     assert_eq!(node.view().credential(ID).unwrap(), None);
 }

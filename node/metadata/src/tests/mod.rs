@@ -27,6 +27,7 @@ mod model_attributes;
 mod model_sessions;
 mod objects;
 mod omissions;
+mod people;
 mod places;
 mod quotas;
 mod ranges;

@@ -262,6 +262,10 @@ fn credential_encoding_is_stable() {
         },
         scope: TokenScope::Write,
         directory: vec![name("d")],
+        anchor: crate::Anchor {
+            inodes: vec![InodeNumber(9)],
+            resolved: Timestamp::from_seconds(1),
+        },
         reach: TokenReach::Mount { root: InodeNumber(3) },
         owner: Some(Owner { uid: 4, gid: 5 }),
         user: Some(Holder {
@@ -290,7 +294,8 @@ fn credential_encoding_is_stable() {
         &[
             &[2],
             &[2; 32],
-            &[1, b'n', 3, 1, b'w', 2, 1, b'a', 1, 1, 1, b'd', 2, 3, 1, 4, 5],
+            &[1, b'n', 3, 1, b'w', 2, 1, b'a', 1, 1, 1, b'd'],
+            &[1, 9, 2, 0, 2, 3, 1, 4, 5],
             &[1, 6, 2, 0, 1, 4, 7, 1, b't', 4, 1],
             &[8; 32],
             &times,

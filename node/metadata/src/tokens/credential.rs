@@ -11,9 +11,10 @@ use quorumfs_proto::token_role::TokenRole;
 use quorumfs_proto::{InodeNumber, Name, Sha256, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use super::anchor::Anchor;
 use super::{MountToken, TokenId, TokenScope};
 use crate::identities::Provenance;
-use crate::people::Holder;
+use crate::people::records::Holder;
 
 /// Everything that the cluster has decided about a token. Its uses are observations, and are kept apart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,9 +27,10 @@ pub struct Credential {
     pub role: TokenRole,
     /// What it may do. A mount token has `Read` or `Write`.
     pub scope: TokenScope,
-    /// The path of the subtree to which it is restricted; empty for the root. That of a mount token is only
-    /// displayed.
+    /// The path that the subtree to which it is restricted had at its creation; empty for the root.
     pub directory: Vec<Name>,
+    /// The identity of that subtree for an API token, which `apply` fills in.
+    pub anchor: Anchor,
     /// Through which door it reaches which files.
     pub reach: TokenReach,
     /// The owner of the entries that are created with it.
@@ -50,7 +52,7 @@ pub struct Credential {
 /// The files that a credential reaches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TokenReach {
-    /// Over HTTP, whatever has the path of its directory.
+    /// Over HTTP, the tree of its directory.
     Directory,
     /// Over HTTP, only the top-level directories that it has created or was granted.
     OwnDirectories,
@@ -70,6 +72,7 @@ impl Credential {
             role: TokenRole::General,
             scope,
             directory: Vec::new(),
+            anchor: Anchor::default(),
             reach: TokenReach::Directory,
             owner: None,
             user: None,

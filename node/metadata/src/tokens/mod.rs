@@ -1,5 +1,6 @@
 //! API tokens, mount tokens and share links. This crate stores them, and the API layer checks their secrets.
 
+pub(crate) mod anchor;
 pub(crate) mod apply;
 pub(crate) mod credential;
 pub(crate) mod directories;

@@ -8,8 +8,8 @@ use quorumfs_proto::{InodeNumber, Name, SessionId, Sha256};
 use serde::{Deserialize, Serialize};
 
 use super::layouts::Stored;
-use super::logins::EndedLogins;
 use super::links::{Anchor, Link, LinkedName};
+use super::logins::EndedLogins;
 use super::{ClusterKey, MountToken, TokenId};
 use crate::store::overlay::KeyRange;
 use crate::tables::{Key as _, NumberBlock, Rows as _, ScopeRecord, rows, rows_of_meta};

@@ -3,12 +3,15 @@
 //! Invariant: a change is decided on a state that includes all acknowledged ones, and is committed only if no
 //! other came between.
 
+pub mod folders;
+pub mod memberships;
 pub mod rules;
 
 use std::time::Duration;
 
 use quorumfs_api::errors::{ApiError, ErrorCode};
-use quorumfs_metadata::people::People;
+use quorumfs_metadata::LogBody;
+use quorumfs_metadata::people::Draft;
 use quorumfs_node_cluster::administration::{AdminError, AdminRequest, ask_leader};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_proto::FsError;
@@ -19,10 +22,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A change of the users and groups.
-pub type Change<'a> = dyn Fn(&mut People) -> Result<(), ApiError> + Sync + 'a;
+pub type Change<'a> = dyn Fn(&mut Draft) -> Result<(), ApiError> + Sync + 'a;
 
-/// Commits `change`, which must be idempotent, because it is repeated if a response is lost. The caller has
-/// checked the feature level.
+/// Commits `change`, which must be idempotent, because it is repeated if a response is lost.
 #[quorumfs_macros::compiled_once]
 pub async fn update(context: &Context, change: &Change<'_>) -> Result<(), ApiError> {
     let retry = Retry::every(RETRY_INTERVAL).within(TIMEOUT);
@@ -30,10 +32,10 @@ pub async fn update(context: &Context, change: &Change<'_>) -> Result<(), ApiErr
         let reason = match context.catch_up().await {
             Err(reason) => reason,
             Ok(()) => {
-                let Some(next) = decide(context, change)? else {
+                let Some(request) = decide(context, change)? else {
                     return Ok(());
                 };
-                match ask_leader(context, AdminRequest::ChangePeople(next), TIMEOUT).await {
+                match ask_leader(context, request, TIMEOUT).await {
                     Ok(_) => {
                         // If this fails, this node only learns of the change a little later.
                         let _ = context.catch_up().await;
@@ -55,13 +57,12 @@ pub async fn update(context: &Context, change: &Change<'_>) -> Result<(), ApiErr
     }
 }
 
-/// Returns the next state, unless `change` has no effect.
-fn decide(context: &Context, change: &Change<'_>) -> Result<Option<People>, ApiError> {
-    let present = context.view().people_with_live_tokens();
-    let present = present.map_err(|fault| ApiError::internal(format!("cannot read the users: {fault}")))?;
-    let mut next = present.clone();
-    change(&mut next)?;
-    let is_changed = next != present;
-    next.epoch += 1;
-    Ok(is_changed.then_some(next))
+/// Returns the request that makes `change`, unless that has no effect.
+fn decide(context: &Context, change: &Change<'_>) -> Result<Option<AdminRequest>, ApiError> {
+    let mut draft = Draft::new(context.view());
+    change(&mut draft)?;
+    Ok(draft.into_entry().map(|entry| match entry {
+        LogBody::ChangePeople(next) => AdminRequest::ChangePeople(*next),
+        entry => AdminRequest::Commit(entry),
+    }))
 }

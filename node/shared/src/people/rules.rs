@@ -1,40 +1,39 @@
-//! The rules for users and groups. They are idempotent, and do no I/O.
+//! The rules for the names and IDs of users and groups. They are idempotent, and change only a draft.
 //!
-//! Invariants:
-//! - An ID that a user or a group has had is never given to one of another name.
-//! - No home or team folder overlaps with another, because a mount reaches all of its tree.
+//! Invariant: an ID that a user or a group has had is never given to another one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use quorumfs_api::errors::{ApiError, ErrorCode};
-use quorumfs_api::path::{display, joined};
-use quorumfs_metadata::TokenId;
-use quorumfs_metadata::people::{Group, Holding, People, USER_TOKENS_MAX, User};
-use quorumfs_proto::{FsError, Name};
+use quorumfs_metadata::people::{Draft, Group, Holding, People, USER_TOKENS_MAX, User};
+use quorumfs_metadata::{TokenId, level};
+use quorumfs_node_cluster::administration::AdminError;
+use quorumfs_proto::FsError;
 
 /// The IDs that are chosen automatically. They begin above those of the first local users of a machine, and
 /// end where `useradd` does.
 pub const CHOSEN_IDS: Range<u32> = 2001..60_000;
 /// The limit of systemd-sysusers.
 const NAME_BYTES_MAX: usize = 31;
-/// The maximum number of users, and of groups. Each change sends all of them through the log.
+/// The maximum number of users, and of groups. The removal of a group sends all its members through the log.
 const ENTRIES_MAX: usize = 1000;
 
 /// Returns the user `name`.
 pub fn user<'a>(people: &'a People, name: &str) -> Result<&'a User, ApiError> {
-    people.users.get(name).ok_or_else(|| no_user(name))
+    people.users.get(name).ok_or_else(|| {
+        ErrorCode::NoSuchUser
+            .because(format!("there is no user '{name}'"))
+            .hint("`quorumfs user list` shows the names")
+    })
 }
 
-/// Like [`user`], for a change.
-pub fn user_mut<'a>(people: &'a mut People, name: &str) -> Result<&'a mut User, ApiError> {
-    people.users.get_mut(name).ok_or_else(|| no_user(name))
-}
-
-fn no_user(name: &str) -> ApiError {
-    ErrorCode::NoSuchUser
-        .because(format!("there is no user '{name}'"))
-        .hint("`quorumfs user list` shows the names")
+/// Applies `change` to the user `name`.
+pub fn change_user(draft: &mut Draft, name: &str, change: impl FnOnce(&mut User)) -> Result<(), ApiError> {
+    let mut changed = user(draft, name)?.clone();
+    change(&mut changed);
+    draft.set_user(name, Some(changed));
+    Ok(())
 }
 
 /// Returns the group `name`.
@@ -46,26 +45,27 @@ pub fn group<'a>(people: &'a People, name: &str) -> Result<&'a Group, ApiError> 
     })
 }
 
+/// Fails while some node runs 0.6.0, whose records cannot hold the change.
+pub(super) fn require_upgraded(draft: &Draft) -> Result<(), ApiError> {
+    if draft.view().feature_level() < level::FOLDERS {
+        return Err(ErrorCode::MembershipRefused.because(AdminError::upgrade_incomplete().to_string()));
+    }
+    Ok(())
+}
+
 /// Returns an ID above those of `people` and those `in_use`, or else the lowest free one.
-pub fn choose_id(people: &People, mut in_use: BTreeSet<u32>) -> Result<u32, ApiError> {
-    in_use.extend(
-        people
-            .users
-            .values()
-            .flat_map(|user| [user.owner.uid, user.owner.gid]),
-    );
-    in_use.extend(people.groups.values().map(|group| group.gid));
-    in_use.extend(people.former_users.keys().chain(people.former_groups.keys()));
-    let above = in_use
-        .range(CHOSEN_IDS)
-        .next_back()
+pub fn choose_id(people: &People, in_use: &BTreeSet<u32>) -> Result<u32, ApiError> {
+    let highest = in_use.range(CHOSEN_IDS).next_back().copied();
+    let above = highest
+        .max(people.highest_id(CHOSEN_IDS.end - 1))
         .map_or(0, |highest| highest + 1);
     let mut candidates = (above.max(CHOSEN_IDS.start)..CHOSEN_IDS.end).chain(CHOSEN_IDS);
-    let free = candidates.find(|id| !in_use.contains(id));
+    let free = candidates.find(|id| !in_use.contains(id) && !people.knows_id(*id));
     free.ok_or_else(|| ErrorCode::IdInUse.because("no ID is free").hint("give one"))
 }
 
-fn require_new_name(people: &People, name: &str, count: usize) -> Result<(), ApiError> {
+/// Fails unless `name` is valid and free.
+pub fn require_new_name(people: &People, name: &str) -> Result<(), ApiError> {
     let is_valid = name.len() <= NAME_BYTES_MAX
         && name.starts_with(|first: char| first.is_ascii_lowercase())
         && (name.bytes()).all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'));
@@ -81,6 +81,10 @@ fn require_new_name(people: &People, name: &str, count: usize) -> Result<(), Api
             .because(format!("there is already a user or a group '{name}'"))
             .hint("choose another name"));
     }
+    Ok(())
+}
+
+fn require_room(count: usize) -> Result<(), ApiError> {
     if count >= ENTRIES_MAX {
         return Err(ErrorCode::TooManyUsers
             .because(format!(
@@ -101,15 +105,15 @@ fn require_valid_id(id: u32) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Fails unless `name` may have `id`, which `present` has now. Only its former owner gets an ID back.
-fn claim_id(
+/// Fails unless `name` may have `id`, which `present` has now. Only its `former` owner gets an ID back.
+fn require_free_id(
     id: u32,
     name: &str,
-    present: Option<&String>,
-    former: &mut BTreeMap<u32, String>,
+    present: Option<&str>,
+    former: Option<&String>,
 ) -> Result<(), ApiError> {
     require_valid_id(id)?;
-    let message = match (present, former.remove(&id)) {
+    let message = match (present, former) {
         (Some(other), _) => format!("the ID {id} belongs to '{other}'"),
         (_, Some(other)) if other != name => {
             format!("the ID {id} belonged to '{other}', whose files may still have it")
@@ -121,123 +125,117 @@ fn claim_id(
         .hint("give another ID, or none"))
 }
 
-/// Fails if `path` cannot be a folder, or contains or lies in one of `others`, each with its owner's name.
-fn require_apart<'a>(
-    path: &[Name],
-    mut others: impl Iterator<Item = (&'a String, &'a Vec<Name>)>,
-) -> Result<(), ApiError> {
-    let message = match others.find(|(_, other)| path.starts_with(other) || other.starts_with(path)) {
-        _ if path.is_empty() || path.iter().any(Name::is_of_snapshots) => {
-            "the root directory and snapshots cannot be a home or a team folder".to_string()
-        }
-        Some((name, other)) => format!(
-            "/{} overlaps with /{}, the folder of '{name}'",
-            display(&joined(path)),
-            display(&joined(other))
-        ),
-        None => return Ok(()),
-    };
-    Err(ErrorCode::InvalidPath
-        .because(message)
-        .hint("choose another directory"))
-}
-
-/// Returns all homes and team folders, each with its owner's name.
-fn folders(people: &People) -> impl Iterator<Item = (&String, &Vec<Name>)> {
-    let teams = people
-        .groups
-        .iter()
-        .filter_map(|(name, group)| Some((name, group.directory.as_ref()?)));
-    people
-        .users
-        .iter()
-        .map(|(name, user)| (name, &user.home))
-        .chain(teams)
-}
-
-/// Adds the user `name`.
-pub fn add_user(people: &mut People, name: &str, new: &User) -> Result<(), ApiError> {
-    if people.holder(new.account).is_some() {
-        return Ok(());
-    }
-    require_new_name(people, name, people.users.len())?;
-    for name in &new.groups {
-        group(people, name)?;
-    }
-    require_apart(&new.home, folders(people))?;
+/// Adds the user `name`, who is in no group yet. The caller has checked the home.
+pub fn add_user(draft: &mut Draft, name: &str, new: User) -> Result<(), ApiError> {
+    let uid = new.owner.uid;
+    require_new_name(draft, name)?;
+    require_room(draft.users.len())?;
     require_valid_id(new.owner.gid)?;
-    let mut users = people.users.iter();
-    let present = users.find_map(|(name, user)| (user.owner.uid == new.owner.uid).then_some(name));
-    claim_id(new.owner.uid, name, present, &mut people.former_users)?;
-    people.users.insert(name.to_string(), new.clone());
+    require_free_id(uid, name, draft.user_with(uid), draft.former_users.get(&uid))?;
+    draft.set_former_user(uid, None);
+    draft.set_user(name, Some(new));
     Ok(())
 }
 
-/// Adds the group `name`.
-pub fn add_group(people: &mut People, name: &str, new: &Group) -> Result<(), ApiError> {
-    if people.groups.get(name) == Some(new) {
+/// Adds the group `name`. The caller has checked its folder.
+pub fn add_group(draft: &mut Draft, name: &str, new: Group) -> Result<(), ApiError> {
+    let gid = new.gid;
+    require_new_name(draft, name)?;
+    require_room(draft.groups.len())?;
+    let private = draft
+        .user_with(gid)
+        .filter(|user| draft.users[*user].owner.gid == gid);
+    require_free_id(
+        gid,
+        name,
+        draft.group_with(gid).or(private),
+        draft.former_groups.get(&gid),
+    )?;
+    draft.set_former_group(gid, None);
+    draft.set_group(name, Some(new));
+    Ok(())
+}
+
+/// Gives the user with this `account` the name `new`. The home keeps its path and its name.
+pub fn rename_user(draft: &mut Draft, account: TokenId, new: &str) -> Result<(), ApiError> {
+    let (old, user, _) = draft.holder(account).ok_or_else(just_removed)?;
+    let (old, user) = (old.to_string(), user.clone());
+    if old != new {
+        require_upgraded(draft)?;
+        require_new_name(draft, new)?;
+        draft.set_user(&old, None);
+        draft.set_user(new, Some(user));
+    }
+    Ok(())
+}
+
+/// Gives the group `gid` the name `new`. Its folder keeps its path and its name.
+pub fn rename_group(draft: &mut Draft, gid: u32, new: &str) -> Result<(), ApiError> {
+    let old = draft.group_with(gid).ok_or_else(just_removed)?.to_string();
+    if old == new {
         return Ok(());
     }
-    require_new_name(people, name, people.groups.len())?;
-    if let Some(directory) = &new.directory {
-        require_apart(directory, folders(people))?;
+    require_upgraded(draft)?;
+    require_new_name(draft, new)?;
+    let renamed = group(draft, &old)?.clone();
+    draft.set_group(&old, None);
+    draft.set_group(new, Some(renamed));
+    for member in draft.members(&old) {
+        change_user(draft, &member, |user| {
+            let membership = user.groups.remove(&old);
+            user.groups
+                .extend(membership.map(|membership| (new.to_string(), membership)));
+            for holding in user.tokens.values_mut() {
+                match holding {
+                    Holding::Mount(Some(group)) if *group == old => *group = new.to_string(),
+                    Holding::Links(_, groups) if groups.contains(&old) => {
+                        groups.remove(&old);
+                        groups.insert(new.to_string());
+                    }
+                    _ => {}
+                }
+            }
+        })?;
     }
-    let private = people
-        .users
-        .iter()
-        .filter(|(_, user)| user.owner.gid == user.owner.uid);
-    let groups = people.groups.iter().map(|(name, group)| (name, group.gid));
-    let mut groups = groups.chain(private.map(|(name, user)| (name, user.owner.gid)));
-    let present = groups.find_map(|(name, gid)| (gid == new.gid).then_some(name));
-    claim_id(new.gid, name, present, &mut people.former_groups)?;
-    people.groups.insert(name.to_string(), new.clone());
     Ok(())
+}
+
+fn just_removed() -> ApiError {
+    ErrorCode::ChangedMeanwhile.because("the user or the group has just been removed")
 }
 
 /// Removes the user `name` with all tokens. The `heir` keeps the links of those in `issuers`.
 pub fn remove_user(
-    people: &mut People,
+    draft: &mut Draft,
     name: &str,
     heir: Option<&str>,
     issuers: &BTreeSet<TokenId>,
 ) -> Result<(), ApiError> {
-    let Some(removed) = people.users.remove(name) else {
+    let Some(removed) = draft.users.get(name).cloned() else {
         return Ok(());
     };
-    people.former_users.insert(removed.owner.uid, name.to_string());
-    if let Some(heir) = heir {
-        let heir = user_mut(people, heir)?;
-        for (id, holding) in removed.tokens.into_iter().filter(|(id, _)| issuers.contains(id)) {
-            let (owner, groups) = match holding {
-                Holding::Links(owner, groups) => (owner, &groups & &removed.groups),
-                _ => (removed.owner, removed.groups.clone()),
-            };
-            heir.tokens.insert(id, Holding::Links(owner, groups));
-        }
+    draft.set_user(name, None);
+    draft.set_former_user(removed.owner.uid, Some(name.to_string()));
+    let Some(heir) = heir else {
+        return Ok(());
+    };
+    let own_groups = BTreeSet::from_iter(removed.groups.into_keys());
+    let mut inherited = BTreeMap::new();
+    for (id, holding) in removed.tokens.into_iter().filter(|(id, _)| issuers.contains(id)) {
+        let (owner, groups) = match holding {
+            Holding::Links(owner, groups) => (owner, &groups & &own_groups),
+            _ => (removed.owner, own_groups.clone()),
+        };
+        inherited.insert(id, Holding::Links(owner, groups));
     }
-    Ok(())
+    change_user(draft, heir, |heir| heir.tokens.extend(inherited))
 }
 
-/// Takes `user` out of `group`, and ends the user's mounts of its folder.
-pub fn leave(user: &mut User, group: &str) {
-    user.groups.remove(group);
-    user.tokens
-        .retain(|_, holding| !matches!(holding, Holding::Mount(Some(of)) if of == group));
-}
-
-/// Removes the group `name`, which all members leave.
-pub fn remove_group(people: &mut People, name: &str) {
-    if let Some(removed) = people.groups.remove(name) {
-        people.former_groups.insert(removed.gid, name.to_string());
-    }
-    people.users.values_mut().for_each(|user| leave(user, name));
-}
-
-/// Explains an error of [`People::give_token`].
+/// Explains an error of [`Draft::give_token`].
 pub fn not_given(error: FsError) -> ApiError {
     match error {
         FsError::AccessDenied => ErrorCode::ChangedMeanwhile
-            .because("the user has just been removed, or has left the folder's group"),
+            .because("the user has just been removed, or has lost that access to the folder"),
         FsError::TooManyLinks => ErrorCode::TooManyTokens
             .because(format!("a user has at most {USER_TOKENS_MAX} tokens"))
             .hint("revoke one first"),
@@ -252,11 +250,13 @@ mod tests {
     #[test]
     fn chosen_ids_are_above_all_others_while_there_is_room() {
         let mut people = People::default();
-        let choose = |people: &People, ids: &[u32]| choose_id(people, ids.iter().copied().collect()).unwrap();
+        let choose =
+            |people: &People, ids: &[u32]| choose_id(people, &ids.iter().copied().collect()).unwrap();
         assert_eq!(choose(&people, &[0, 1000]), 2001);
         assert_eq!(choose(&people, &[2001, 5000, 65_534]), 5001);
         people.former_users.insert(7000, "gone".into());
         assert_eq!(choose(&people, &[5000]), 7001);
-        assert_eq!(choose(&people, &[2001, 59_999]), 2002);
+        people.former_groups.insert(2002, "gone".into());
+        assert_eq!(choose(&people, &[2001, 59_999]), 2003);
     }
 }

@@ -88,13 +88,12 @@ fn has_same_rights(one: &Credential, other: &Credential) -> bool {
 }
 
 fn folder_of(view: &View, id: TokenId, token: &Credential) -> Option<InvitedFolder> {
-    let (_, folders) = view.people().standing(id)?;
-    let folder = folders
-        .into_iter()
-        .find(|folder| folder.path == token.directory)?;
+    let root = token.mount_token()?.scope.root;
+    let folders = view.personal_access(id).ok()??.folders;
+    let folder = folders.into_iter().find(|folder| folder.inode == root)?;
     Some(InvitedFolder {
         token_id: id.0,
-        name: folder.path.last()?.to_string(),
+        name: folder.name.to_string(),
         is_shared: matches!(folder.kind, FolderKind::Team { .. }),
     })
 }

@@ -95,8 +95,8 @@ endpoints! {
         ],
     }
 
-    /// Gives the mount tokens of a deleted directory its restored copy. Does nothing if it has no such
-    /// tokens.
+    /// Gives the tokens, the user or the team of a deleted directory its restored copy. Does nothing if it
+    /// had none.
     ReviveMountTokens<'a> {
         route: Post "/restores/mount-tokens",
         requires: Cluster(Admin),
@@ -104,7 +104,8 @@ endpoints! {
         statuses: [204 => "Any such tokens have the copy", INVALID_REQUEST, NO_QUORUM],
     }
 
-    /// Adds the users and groups of a backup, without passwords. Their directories are not changed.
+    /// Adds the users and groups of a backup that the cluster has never had, without passwords. Their
+    /// directories are not changed.
     RestorePeople<'a> {
         route: Put "/restores/people",
         requires: Cluster(Admin),

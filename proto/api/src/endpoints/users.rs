@@ -4,7 +4,8 @@ use super::declaration::endpoints;
 use super::description::NO_LEADER;
 use crate::files::OpenedEntries;
 use crate::people::{
-    GroupRequest, GroupView, NewGroup, PasswordLink, PasswordRequest, RemovedUser, UserRequest, UserView,
+    GroupChange, GroupRequest, GroupView, MembershipLimits, NewGroup, PasswordLink, PasswordRequest,
+    RemovedUser, SavedUser, UserChange, UserRequest, UserView,
 };
 
 endpoints! {
@@ -18,7 +19,7 @@ endpoints! {
         statuses: [200 => "The groups, by name", NO_LEADER],
     }
 
-    /// Adds a group, with a team folder that is closed to others.
+    /// Adds a group, with a team folder that is closed to others. If the group exists, it gets that folder.
     AddGroup<'a> {
         route: Post "/groups",
         requires: Cluster(Admin),
@@ -31,6 +32,22 @@ endpoints! {
         ],
     }
 
+    /// Renames a group, or gives it another folder. That ends the mounts of the old folder, and the members'
+    /// links into it.
+    ChangeGroup<'a> {
+        route: Put "/groups/{name}",
+        requires: Cluster(Admin),
+        parameters: { name: &'a str = "The group" },
+        body: &'a GroupChange,
+        response: NewGroup,
+        statuses: [
+            200 => "The group",
+            404 => "There is no such group",
+            409 => "The name belongs to somebody else, or some node is not upgraded yet",
+            NO_LEADER,
+        ],
+    }
+
     /// Removes a group. Its members lose the team folder, whose files stay.
     RemoveGroup<'a> {
         route: Delete "/groups/{name}",
@@ -39,7 +56,7 @@ endpoints! {
         statuses: [204 => "The group was removed", 404 => "There is no such group", NO_LEADER],
     }
 
-    /// Makes a user a member of a group.
+    /// Makes a user a member of a group, without limits.
     JoinGroup<'a> {
         route: Put "/groups/{name}/members/{user}",
         requires: Cluster(Admin),
@@ -48,6 +65,24 @@ endpoints! {
             user: &'a str = "The user",
         },
         statuses: [204 => "The user is a member", 404 => "The group or the user does not exist", NO_LEADER],
+    }
+
+    /// Makes a user a member of a group with these limits, which replace any earlier ones. If the user loses
+    /// access, so do the mounts and links.
+    JoinGroupWithLimits<'a> {
+        route: Put "/groups/{name}/members/{user}/limits",
+        requires: Cluster(Admin),
+        parameters: {
+            name: &'a str = "The group",
+            user: &'a str = "The user",
+        },
+        body: &'a MembershipLimits,
+        statuses: [
+            204 => "The user is a member with these limits",
+            404 => "The group, the user or the directory does not exist",
+            409 => "Some node is not upgraded yet",
+            NO_LEADER,
+        ],
     }
 
     /// Takes a user out of a group. That ends the user's access to the team folder, also through mounts and
@@ -105,6 +140,22 @@ endpoints! {
         ],
     }
 
+    /// Renames a user, or gives the user another home. That ends the mounts of the old home, and the links
+    /// into it.
+    ChangeUser<'a> {
+        route: Put "/users/{name}",
+        requires: Cluster(Admin),
+        parameters: { name: &'a str = "The user" },
+        body: &'a UserChange,
+        response: SavedUser,
+        statuses: [
+            200 => "The user",
+            404 => "There is no such user",
+            409 => "The name or the home belongs to somebody else, or some node is not upgraded yet",
+            NO_LEADER,
+        ],
+    }
+
     /// Ends a user's password and logins, and returns the link for choosing another.
     ResetPassword<'a> {
         route: Post "/users/{name}/password",
@@ -114,7 +165,8 @@ endpoints! {
         statuses: [200 => "The link", 404 => "There is no such user", NO_LEADER],
     }
 
-    /// Removes a user, whose password, tokens, S3 keys, links and mounts end. The files stay.
+    /// Removes a user, whose password, tokens, S3 keys, links and mounts end, and so do the tokens whose
+    /// owner is that user ID. The files stay.
     RemoveUser<'a> {
         route: Delete "/users/{name}",
         requires: Cluster(Admin),

@@ -73,7 +73,8 @@ fn files_are_alike_through_browser_laptop_and_samba() {
 
     on(
         a,
-        "mkdir /mnt/shared/office/{photos,inbox}; sync /mnt/shared; share_with_guests; change_ben; remove_anna",
+        "mkdir /mnt/shared/office/{acme,photos,inbox}; sync /mnt/shared; share_with_guests
+        limit_ben; replace_folders; change_ben; remove_anna",
     );
     wait_for("the laptop has lost both folders", HANG, || {
         !laptop

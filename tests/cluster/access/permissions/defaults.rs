@@ -75,7 +75,7 @@ fn token_has_a_closed_directory_and_no_earlier_past() {
             .ask("POST", "/restore/homes/anna/old", &[], r#"{"dry_run": true}"#)
             .expect(&[status]);
     }
-    run("mv homes/anna homes/renamed");
+    run("mv homes/anna homes/renamed; sync .");
     for (method, path) in [
         ("PUT", "/upload/homes/anna/new"),
         ("PUT", "/upload/homes/anna"),
@@ -83,8 +83,13 @@ fn token_has_a_closed_directory_and_no_earlier_past() {
     ] {
         guest.ask(method, path, &[], "").expect(&[403]);
     }
+    guest.s3.put("/bucket", "").expect(&[200]);
+    assert_eq!(
+        run("ls homes homes/renamed"),
+        "homes:\nrenamed\n\nhomes/renamed:\nbucket\n"
+    );
+    run("rm -r homes/renamed; mkdir homes/renamed; sync .");
     guest.s3.put("/bucket", "").expect(&[403]);
-    assert_eq!(run("ls homes"), "renamed\n");
 }
 
 #[test]

@@ -2,7 +2,8 @@
 //! restore.
 //!
 //! Invariant: a setting is applied only to a directory that this restore has created, and one of the root
-//! only to a cluster that was empty. Any other present setting is newer than the backup's, and stays.
+//! only to a cluster that was empty. Any other present setting is newer than the backup's, and stays. Only
+//! users and groups that the cluster has never had are added to any.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
@@ -22,6 +23,7 @@ use serde_json::{Value, json};
 
 use super::attempt::Attempt;
 use super::cluster::Cluster;
+use super::people::is_foreign;
 use super::plan::Outcome::{Failed, Skipped};
 use super::plan::Plan;
 use super::plan::State::Done;
@@ -100,11 +102,10 @@ impl<'a> Settings<'a> {
         let Some(mut saved) = saved_in(plan) else {
             return Ok(settings);
         };
-        let filesystem = &plan.source.generation.filesystem;
-        if settings.recreates_directories && filesystem.is_some() && *filesystem == cluster.present.filesystem
-        {
-            for token in tokens_without_directory(cluster.node)? {
-                let path = token.directory.trim_matches('/').as_bytes().to_vec();
+        let is_foreign = is_foreign(cluster, plan);
+        if settings.recreates_directories && !is_foreign {
+            for path in lost_directories(cluster)? {
+                let path = path.trim_matches('/').as_bytes().to_vec();
                 if let Some(own) = plan
                     .directory(&path)
                     .filter(|_| is_new(plan, attempt, Kind::MountTokens, &path))
@@ -125,7 +126,9 @@ impl<'a> Settings<'a> {
             }
             match (saved.get(key), present.get(key)) {
                 (saved, present) if saved == present => settings.counts.equal += 1,
-                (Some(value), _) if is_new(plan, attempt, *kind, path) => {
+                (Some(value), _)
+                    if is_new(plan, attempt, *kind, path) || (*kind == Kind::People && is_foreign) =>
+                {
                     if plan.options.mode == Mode::Show {
                         say!(
                             "{:<7}  {kind} of {}: {}",
@@ -188,7 +191,8 @@ impl<'a> Settings<'a> {
         if self.recreates_directories {
             for token in tokens_without_directory(self.node).into_iter().flatten() {
                 self.kept.push(format!(
-                    "The mount token '{}' still has no directory; replace it with `quorumfs invite` or `token create`.",
+                    "The {}token '{}' still has no directory; replace it with `quorumfs invite` or `token create`.",
+                    if token.mount { "mount " } else { "" },
                     printable(&token.name)
                 ));
             }
@@ -291,6 +295,7 @@ fn saved_in(plan: &Plan) -> Option<BTreeMap<Key, Value>> {
     let mut saved = values_of(source.settings.as_ref()?);
     saved.retain(|(kind, path), _| {
         (is_everything || !kind.is_global())
+            && !(*kind == Kind::People && plan.options.without_users)
             && rest_of(path, &source.top).is_some()
             && emptied.iter().all(|top| rest_of(path, top).is_none())
     });
@@ -353,6 +358,22 @@ fn has_failure_below(plan: &Plan, top: &[u8]) -> bool {
         .filter(|group| rest_of(&group.path, top).is_some())
         .flat_map(|group| group.items());
     items.any(|item| item.state == Done(Failed))
+}
+
+/// Returns the paths of the deleted directories that tokens, users or teams are waiting for.
+fn lost_directories(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
+    let tokens = tokens_without_directory(cluster.node)?;
+    let mut paths = Vec::from_iter(tokens.into_iter().map(|token| token.directory));
+    if let Some(people) = &cluster.present.settings.people {
+        let homes = people.users.iter().filter(|user| user.home_missing);
+        paths.extend(homes.map(|user| user.home.clone()));
+        for group in &people.groups {
+            paths.extend(group.directory.clone().filter(|_| group.missing));
+            let parts = group.limited_members.iter().filter(|member| member.missing);
+            paths.extend(parts.filter_map(|member| member.only.clone()));
+        }
+    }
+    Ok(paths)
 }
 
 fn tokens_without_directory(node: &Node) -> anyhow::Result<Vec<TokenView>> {

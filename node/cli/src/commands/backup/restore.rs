@@ -42,6 +42,7 @@ pub fn run(
         to,
         overwrite: wanted.overwrite,
         delete: wanted.delete,
+        without_users: wanted.without_users,
         mode: match (wanted.dry_run, json) {
             (false, _) => Mode::Write,
             (true, false) => Mode::Show,

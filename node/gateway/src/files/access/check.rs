@@ -7,17 +7,16 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorumfs_proto::folder::MARK_PREFIX;
 use quorumfs_proto::permissions::{WRITE, depends_on_acl};
 use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, InodeNumber, Name, Query, XattrName};
 
+use super::memberships::SeenMemberships;
 use super::past::SeenPast;
 use super::{Access, if_present};
 use crate::files::error::CallError;
 use crate::files::rights::Actor;
 
-/// The beginning of the extended attribute that makes a top-level directory one of a token's own. The token's
-/// ID follows. The value is the name of the directory, so that a copy of it belongs to nobody.
-pub(crate) const MARK_PREFIX: &str = "trusted.quorumfs.token.";
 /// A mark is trusted for this long although its directory has changed, as it does with every upload.
 const MARK_AGE_MAX: Duration = Duration::from_secs(2);
 /// The maximum number of inodes that a request remembers.
@@ -33,6 +32,7 @@ pub(super) struct Seen {
     /// The directories that were found to be above the user's folders, with their paths.
     pub(super) above: HashMap<InodeNumber, Vec<Name>>,
     pub(super) past: SeenPast,
+    pub(super) memberships: SeenMemberships,
 }
 
 impl Seen {
@@ -90,6 +90,9 @@ impl Access {
             Actor::Guests { like, .. } => like.iter().any(|(uid, _)| depends_on_acl(inode, *uid)),
         };
         if self.seen.lock().past.denied_by_successor(inode.inode) & wanted != 0 {
+            return Ok(false);
+        }
+        if wanted & WRITE != 0 && self.read_only_folder_of(inode).await?.is_some() {
             return Ok(false);
         }
         let mut acl = None;
@@ -161,6 +164,7 @@ impl Access {
         found: &Attributes,
     ) -> Result<(), CallError> {
         self.require_reached(parent, name, Some(found))?;
+        self.note_parent(parent, found);
         if let Some(token) = self.caller.rights.limited_to
             && parent == InodeNumber::ROOT
         {

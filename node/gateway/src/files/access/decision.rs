@@ -243,6 +243,7 @@ impl<'a> Decision<'a> {
         if found.kind == FileKind::File && found.links == 0 {
             return Ok(None);
         }
+        self.access.require_unlimited(&found).await?;
         let mut acl = None;
         if found.uid != user.uid {
             acl = Some(AclDigest::of(self.access.access_acl(&found).await?.as_ref()));

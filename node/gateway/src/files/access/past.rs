@@ -154,7 +154,7 @@ impl Access {
             return Ok(true);
         }
         if rights.limited_to.is_some() || rights.reach.is_some() {
-            let own = self.seen.lock().own.clone();
+            let own = self.own_directories_in(snapshot).await?;
             let was_in_own = self.was_in(&own, directory, snapshot).await?;
             if !was_in_own || rights.top_depth(&rights.home) > rights.home.len() {
                 return Ok(was_in_own);

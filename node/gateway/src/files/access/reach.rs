@@ -38,7 +38,7 @@ impl Access {
         path.push(name.clone());
         let mut seen = self.seen.lock();
         match found.filter(|found| found.kind == FileKind::Directory) {
-            Some(found) if reach.depth_of(&path).is_some() => drop(seen.own.insert(found.inode)),
+            Some(found) if reach.has(&path, found.inode) => drop(seen.own.insert(found.inode)),
             Some(found) if reach.is_below(&path) => drop(seen.above.insert(found.inode, path)),
             _ => return Err(CallError::Rejected(FsError::NotFound)),
         }

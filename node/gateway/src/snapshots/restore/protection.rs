@@ -14,10 +14,11 @@ use std::collections::{HashMap, HashSet};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorumfs_proto::command::{Target, XattrMode};
+use quorumfs_proto::folder::MARK_PREFIX;
 use quorumfs_proto::snapshot::SnapshotId;
 use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, InodeNumber, Name, Operation, Query, XattrName};
 
-use crate::files::access::{Access, MARK_PREFIX, if_present};
+use crate::files::access::{Access, if_present};
 use crate::files::error::CallError;
 use crate::s3::syntax::access_settings::PublicAccessBlock;
 

@@ -10,10 +10,12 @@ use quorumfs_api::endpoints;
 use quorumfs_api::files::OpenedEntries;
 use quorumfs_api::people::OpeningQuery;
 use quorumfs_metadata::View;
+use quorumfs_metadata::people::FolderRecord;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_node_gateway::files::{Gateway, PrivateEntries};
 use quorumfs_node_shared::node::Node;
+use quorumfs_node_shared::people::folders::unreadable;
 use quorumfs_node_shared::people::rules;
 use quorumfs_proto::Name;
 use quorumfs_proto::scope::Owner;
@@ -46,9 +48,20 @@ async fn open(
 fn team_folder(view: &View, name: &str) -> Result<(u32, Vec<Name>), ApiError> {
     let people = view.people();
     let group = rules::group(&people, name)?;
-    let path = group.directory.clone();
-    let path = path.ok_or_else(|| ErrorCode::NotFound.because(format!("the group {name} has no folder")))?;
-    Ok((group.gid, path))
+    let folder = group.directory.as_ref();
+    let folder =
+        folder.ok_or_else(|| ErrorCode::NotFound.because(format!("the group {name} has no folder")))?;
+    Ok((group.gid, present_path(view, folder, name)?))
+}
+
+/// Returns where the folder of the user or group `owner` is now.
+fn present_path(view: &View, folder: &FolderRecord, owner: &str) -> Result<Vec<Name>, ApiError> {
+    let gone = || ErrorCode::NotFound.because(format!("the folder of {owner} is gone"));
+    Ok(view
+        .locate_folder(folder)
+        .map_err(unreadable)?
+        .ok_or_else(gone)?
+        .path)
 }
 
 /// A user's home.
@@ -65,7 +78,7 @@ impl Home {
         Ok(Home {
             user: name.to_string(),
             owner: user.owner,
-            path: user.home.clone(),
+            path: present_path(view, &user.home.directory, name)?,
         })
     }
 }

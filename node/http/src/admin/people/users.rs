@@ -1,4 +1,4 @@
-//! `/users`: adds, lists and removes users, and issues the links with which they choose passwords.
+//! `/users`: adds, lists, changes and removes users, and issues the links with which they choose passwords.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,35 +7,45 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::{Extension, Json};
+use quorumfs_api::access::TokenView;
 use quorumfs_api::endpoints;
-use quorumfs_api::people::{PasswordLink, RemovalQuery, RemovedUser, SavedUser, UserRequest, UserView};
+use quorumfs_api::people::{
+    PasswordLink, RemovalQuery, RemovedUser, SavedUser, UserChange, UserRequest, UserView,
+};
 use quorumfs_api::time::rfc3339;
-use quorumfs_metadata::people::{Password, People, User};
-use quorumfs_metadata::{Failure, View};
+use quorumfs_metadata::people::{Draft, FolderNames, Password, People, User};
+use quorumfs_metadata::{Failure, TokenId, View};
 use quorumfs_node_gateway::files::Gateway;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_node_shared::node::Node;
+use quorumfs_node_shared::people::folders::{self, unreadable};
+use quorumfs_node_shared::people::memberships::{self, Limits};
 use quorumfs_node_shared::people::{rules, update};
 use quorumfs_node_shared::token_text::TokenText;
-use quorumfs_proto::Attributes;
+use quorumfs_proto::scope::Owner;
+use quorumfs_proto::token_role::TokenRole;
+use quorumfs_proto::{Attributes, Name};
 
+use super::additions::{begin_addition, id_or_new};
 use super::contents::Handover;
-use super::{begin_addition, end_links_beyond_reach, id_or_new, new_user};
+use super::links::{end_links_beyond_reach, is_within};
 use crate::admin::leader::confirmed_view;
 use crate::admin::provenance::{self, Creator};
-use crate::admin::token_views::{all_tokens, last_use, link_view, live_links};
-use crate::admin::tokens::typed;
+use crate::admin::token_views::{last_use, link_view, live_links, stored_view};
+use crate::admin::tokens::{self, directory, typed};
 use crate::admin::{RequestBody, Routes, Urls, blocking, parts, refusal};
 use crate::authorization::Authorizer;
 use crate::authorization::accounts::{PASSWORD_LINK_TIME, has_link};
+use crate::authorization::derived::has_secret;
 use crate::people::user_view;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
         .serve(endpoints::ListUsers::ROUTE, list)
         .serve(endpoints::AddUser::ROUTE, add)
+        .serve(endpoints::ChangeUser::ROUTE, change)
         .serve(endpoints::RemoveUser::ROUTE, remove)
         .serve(endpoints::ResetPassword::ROUTE, reset_password)
 }
@@ -61,7 +71,7 @@ fn describe(view: &View, name: &str, user: &User) -> Result<UserView, Failure> {
         None => "none",
     };
     Ok(UserView {
-        user: user_view(name, user),
+        user: user_view(view, name, user)?,
         password: password.into(),
         last_use: uses?.into_iter().flatten().max().map(rfc3339),
     })
@@ -79,49 +89,114 @@ async fn add(
 ) -> Result<(StatusCode, Json<PasswordLink>), ApiError> {
     let request: UserRequest = json_body(body, r#"{"name": "anna", "groups": ["office"]}"#)?;
     let parts = parts(&node)?;
-    let (people, _turn) = begin_addition(parts).await?;
-    let (name, uid) = (&request.name, id_or_new(parts, request.uid).await?);
-    let user = new_user(&SavedUser {
-        name: name.clone(),
+    let _turn = begin_addition().await;
+    let name = &request.name;
+    rules::require_new_name(&confirmed_view(parts).await?.people(), name)?;
+    let home = directory(&typed(request.home).unwrap_or(format!("home/{name}")))?;
+    let found = gateway.find_directory(&home).await?;
+    let view = confirmed_view(parts).await?;
+    let people = view.people();
+    let uid = id_or_new(view.clone(), request.uid).await?;
+    let owner = Owner {
         uid,
         gid: request.gid.unwrap_or(uid),
-        groups: request.groups,
-        home: typed(request.home).unwrap_or(format!("home/{name}")),
-    })?;
-    rules::add_user(&mut People::clone(&people), name, &user)?;
-    if request.gid.is_none() && people.groups.values().any(|group| group.gid == uid) {
+    };
+    let account = TokenText::random().id;
+    let addition = |draft: &mut Draft| {
+        if draft.holder(account).is_some() {
+            return Ok(());
+        }
+        let home = folders::claim(draft.view(), &home, name)?;
+        rules::add_user(
+            draft,
+            name,
+            folders::new_user(name, owner, account, home, FolderNames::default()),
+        )?;
+        (request.groups.iter()).try_for_each(|group| memberships::join(draft, group, name, Limits::default()))
+    };
+    addition(&mut Draft::new(view))?;
+    if request.gid.is_none() && people.group_with(uid).is_some() {
         return Err(ErrorCode::IdInUse
             .because(format!(
                 "the user's primary group would be {uid}, which is the ID of a team"
             ))
             .hint("give the primary group with --gid"));
     }
-    if let Some(home) = gateway.find_directory(&user.home).await? {
-        require_own_home(&people, &user, &home)?;
+    if let Some(found) = found.filter(|found| !may_be_home(&people, owner, found)) {
+        let Attributes { uid, gid, .. } = found;
+        let remedy = match uid {
+            0 => "give it to a new ID with `chown -R`, and name that ID with --uid".into(),
+            _ => format!("add `--uid {uid} --gid {gid}`"),
+        };
+        return Err(foreign_home(&home, &found, &remedy));
     }
     // The home comes first, so that a repetition finishes an interrupted request.
-    (gateway.provide_home(&user.home, user.owner, request.quota_bytes)).await?;
-    update(&parts.context, &|people| rules::add_user(people, name, &user)).await?;
+    gateway.provide_home(&home, owner, request.quota_bytes).await?;
+    update(&parts.context, &addition).await?;
     let link = issue_link(&node, &authorizer, name, creator, urls.for_links(&headers)).await?;
     Ok((StatusCode::CREATED, Json(link)))
 }
 
-/// Fails unless `user` may have the existing directory `home`. Even an empty one has snapshots.
-fn require_own_home(people: &People, user: &User, home: &Attributes) -> Result<(), ApiError> {
-    let Attributes { uid, gid, size, .. } = *home;
-    if uid == user.owner.uid || (size == 0 && !people.former_users.contains_key(&uid)) {
-        return Ok(());
-    }
-    let path = display(&joined(&user.home));
-    let remedy = match uid {
-        0 => "give it to a new ID with `chown -R`, and name that ID with --uid".into(),
-        _ => format!("add `--uid {uid} --gid {gid}`"),
-    };
-    Err(ErrorCode::Exists
-        .because(format!("/{path} exists, and belongs to the user ID {uid}"))
+/// Whether the existing directory `found` may become the home of `owner`. Even an empty one has snapshots.
+fn may_be_home(people: &People, owner: Owner, found: &Attributes) -> bool {
+    found.uid == owner.uid || (found.size == 0 && !people.former_users.contains_key(&found.uid))
+}
+
+fn foreign_home(path: &[Name], found: &Attributes, remedy: &str) -> ApiError {
+    ErrorCode::Exists
+        .because(format!(
+            "/{} exists, and belongs to the user ID {}",
+            display(&joined(path)),
+            found.uid
+        ))
         .hint(format!(
             "if it is this person's home, {remedy}; otherwise choose another with --home"
-        )))
+        ))
+}
+
+/// Serves `ChangeUser`.
+async fn change(
+    State(node): State<Arc<Node>>,
+    Extension(gateway): Extension<Gateway>,
+    Path(name): Path<String>,
+    body: RequestBody,
+) -> Result<Json<SavedUser>, ApiError> {
+    let request: UserChange = json_body(body, r#"{"name": "anne"}"#)?;
+    let parts = parts(&node)?;
+    let _turn = begin_addition().await;
+    let home = typed(request.home).as_deref().map(directory).transpose()?;
+    let people = confirmed_view(parts).await?.people();
+    let User { owner, account, .. } = *rules::user(&people, &name)?;
+    let new_name = request.name.as_ref().unwrap_or(&name);
+    let change = |draft: &mut Draft| {
+        if let Some(home) = &home {
+            let present = draft
+                .holder(account)
+                .map_or(name.as_str(), |(name, ..)| name)
+                .to_string();
+            folders::set_home(draft, &present, home)?;
+        }
+        rules::rename_user(draft, account, new_name)
+    };
+    if let Some(home) = &home {
+        let found = gateway.find_directory(home).await?;
+        change(&mut Draft::new(confirmed_view(parts).await?))?;
+        if let Some(found) = found.filter(|found| !may_be_home(&people, owner, found)) {
+            return Err(foreign_home(
+                home,
+                &found,
+                &format!("run `chown -R {owner}` on it"),
+            ));
+        }
+        gateway.provide_home(home, owner, None).await?;
+    }
+    update(&parts.context, &change).await?;
+    if home.is_some() {
+        end_links_beyond_reach(&node).await?;
+    }
+    let view = confirmed_view(parts).await?;
+    let changed = user_view(&view, new_name, rules::user(&view.people(), new_name)?);
+    changed.map(Json).map_err(unreadable)
 }
 
 /// Ends the password of the user `name`, and returns the link for choosing the next, which begins with
@@ -138,15 +213,15 @@ async fn issue_link(
     let user = rules::user(&people, name)?;
     let (secret, issued) = (TokenText::with_id(user.account), parts.context.stamps.now());
     provenance::record(node, user.account, &creator.0).await?;
-    update(&parts.context, &|people| {
-        let password = &mut rules::user_mut(people, name)?.password;
-        *password = Password {
-            hash: password.hash.take(),
-            signing_key: None,
-            link: Some(secret.digest()),
-            issued,
-        };
-        Ok(())
+    update(&parts.context, &|draft| {
+        rules::change_user(draft, name, |user| {
+            user.password = Password {
+                hash: user.password.hash.take(),
+                signing_key: None,
+                link: Some(secret.digest()),
+                issued,
+            };
+        })
     })
     .await?;
     let warning =
@@ -156,7 +231,7 @@ async fn issue_link(
         url: format!("{site}/browse/#password={secret}"),
         expires: rfc3339(issued.plus(PASSWORD_LINK_TIME)),
         warning: authorizer.is_open().then(|| warning.into()),
-        user: user_view(name, user),
+        user: user_view(&parts.context.view(), name, user).map_err(unreadable)?,
     })
 }
 
@@ -188,31 +263,78 @@ async fn remove(
     let parts = parts(&node)?;
     let view = confirmed_view(parts).await?;
     let people = view.people();
-    let user = rules::user(&people, &name)?;
+    let user = rules::user(&people, &name)?.clone();
     let handover = Handover::plan(&view, &name, query.files_to.as_deref())?;
-    let successor = heir.as_ref().map(|heir| rules::user(&people, heir)).transpose()?;
-    let read = blocking(move || Ok((all_tokens(&view)?, live_links(&view)?)));
-    let (mut ended, mut links) = read.await?.map_err(refusal)?;
-    ended.retain(|token| token.user.as_ref() == Some(&name));
-    links.retain(|((issuer, _), _)| user.tokens.contains_key(issuer));
-    let (handed, lost): (Vec<_>, Vec<_>) = links.into_iter().partition(|(_, link)| {
-        successor.is_some_and(|heir| {
-            people
-                .folders(heir)
-                .any(|(_, folder)| link.path.starts_with(folder))
-        })
-    });
-    let issuers = BTreeSet::from_iter(handed.iter().map(|((issuer, _), _)| *issuer));
-    update(&parts.context, &|people| {
-        rules::remove_user(people, &name, heir.as_deref(), &issuers)
+    let successor = heir
+        .as_ref()
+        .map(|heir| rules::user(&people, heir).cloned())
+        .transpose()?;
+    let home = user_view(&view, &name, &user).map_err(unreadable)?.home;
+    let exit = blocking(move || Exit::plan(&view, &user, successor.as_ref()))
+        .await?
+        .map_err(refusal)?;
+    // These come first, because only a user who still exists can be removed again after an interruption.
+    for id in &exit.owned {
+        match tokens::remove(&node, *id).await {
+            Err(error) if error.code != ErrorCode::NoSuchToken => return Err(error),
+            _ => {}
+        }
+    }
+    update(&parts.context, &|draft| {
+        rules::remove_user(draft, &name, heir.as_deref(), &exit.issuers)
     })
     .await?;
     end_links_beyond_reach(&node).await?;
-    ended.extend(lost.iter().map(|link| link_view(&people, link)));
     Ok(Json(RemovedUser {
-        home: display(&joined(&user.home)),
+        home,
         files_moved_to: Handover::run(handover, &gateway).await?,
-        ended,
-        handed_over: handed.iter().map(|link| link_view(&people, link)).collect(),
+        ended: exit.ended,
+        handed_over: exit.handed_over,
     }))
+}
+
+/// What becomes of the tokens and links of a user who is removed.
+#[derive(Default)]
+struct Exit {
+    /// The tokens that belong to no user, but have this one's ID as their owner. Those of volumes are spared,
+    /// because a container's ID is no person.
+    owned: Vec<TokenId>,
+    /// The user's tokens that have links for the heir.
+    issuers: BTreeSet<TokenId>,
+    ended: Vec<TokenView>,
+    handed_over: Vec<TokenView>,
+}
+
+impl Exit {
+    fn plan(view: &View, user: &User, heir: Option<&User>) -> Result<Exit, Failure> {
+        let mut exit = Exit::default();
+        for (id, token) in view.impersonal_credentials()? {
+            if token.role == TokenRole::General
+                && token.owner.is_some_and(|owner| owner.uid == user.owner.uid)
+            {
+                exit.owned.push(id);
+            }
+        }
+        for id in user.tokens.keys().chain(&exit.owned) {
+            if view.credential(*id)?.is_some_and(|token| has_secret(&token)) {
+                exit.ended.extend(stored_view(view, *id)?);
+            }
+        }
+        let people = view.people();
+        let folders = heir
+            .map(|heir| view.folders_of(heir))
+            .transpose()?
+            .unwrap_or_default();
+        for stored in live_links(view)? {
+            let ((issuer, _), link) = &stored;
+            let is_own = user.tokens.contains_key(issuer);
+            if is_own && is_within(link, &folders) {
+                exit.issuers.insert(*issuer);
+                exit.handed_over.push(link_view(&people, &stored));
+            } else if is_own || exit.owned.contains(issuer) {
+                exit.ended.push(link_view(&people, &stored));
+            }
+        }
+        Ok(exit)
+    }
 }

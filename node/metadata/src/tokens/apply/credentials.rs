@@ -47,9 +47,7 @@ impl RowWriter {
             self.require_hold(&credential.role, hold)?;
         }
         self.atomically(|writer| {
-            if let Some(holder) = &credential.user {
-                writer.give_token(id, holder)?;
-            }
+            writer.give_token(id, credential)?;
             writer.ensure_cluster_key(cluster_key);
             writer.add_credential(id, credential.clone())
         })
@@ -74,6 +72,10 @@ impl RowWriter {
         match credential.reach {
             TokenReach::Mount { root } => self.admit_mount_token(root)?,
             TokenReach::Directory | TokenReach::OwnDirectories => self.admit_api_token(id)?,
+        }
+        let has_tree = !credential.is_for_mounts() && !credential.directory.is_empty();
+        if has_tree && self.summary.feature_level >= level::FOLDERS {
+            credential.anchor = self.anchor_at(&credential.directory)?;
         }
         credential.created = self.now;
         Ok(self.put_credential(id, credential)?)

@@ -69,8 +69,10 @@ pub(crate) fn rebind_scopes(
     transaction: &mut Transaction,
     copies: &[(InodeNumber, InodeNumber)],
 ) -> Result<OperationResult, Failure> {
+    let source = transaction.restore_source();
+    transaction.writer.revive_anchors(copies, source)?;
     for (root, copy) in transaction.writer.restored_scopes(copies)? {
-        if let Some(source) = transaction.restore_source()
+        if let Some(source) = source
             && !transaction.writer.may_follow(root, copy, source)?
         {
             continue;

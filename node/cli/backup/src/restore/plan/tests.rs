@@ -58,6 +58,7 @@ fn planned(
         to: None,
         overwrite: has(options, "overwrite"),
         delete: has(options, "delete"),
+        without_users: false,
         mode: Mode::Count,
     };
     let warnings = Warnings::default();
