@@ -35,7 +35,7 @@ fn earlier_versions_follow_their_file() {
         owner.get(&format!("/download/{path}")).expect(&[200]);
         for (uid, may_read) in [(2001, true), (2002, status == 200)] {
             let read = run(&format!(
-                "setpriv --reuid {uid} --regid 2100 --clear-groups cat {path} || true"
+                "setpriv --reuid {uid} --regid 2100 --clear-groups cat {path} 2>/dev/null || true"
             ));
             assert_eq!(read.contains(name), may_read, "{uid} reads {name} on the mount");
         }
