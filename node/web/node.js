@@ -79,7 +79,7 @@ export function time(moment) {
  */
 export const permitted = {
   home: '', mayWrite: true, mayAdminister: true, seesCluster: true, hasToken: false, isOpen: false,
-  user: '', hasPassword: false, folders: /** @type {{ url: string, name: string, isReadOnly: boolean }[]} */ ([]), userNames: {}, groupNames: {},
+  user: '', hasPassword: false, folders: /** @type {{ url: string, name: string, isTeam: boolean, isReadOnly: boolean }[]} */ ([]), userNames: {}, groupNames: {},
 };
 export async function learnWhatIsPermitted() {
   // Without a token this request fails, but a login may not be needed: the node may be open or accept a client certificate.
@@ -89,7 +89,7 @@ export async function learnWhatIsPermitted() {
   if (token) Object.assign(permitted, {
     home: folder(token.directory), mayWrite: token.scope !== 'read', mayAdminister: token.scope === 'admin', seesCluster: !token.directory && !token.user, hasToken: true,
     user: token.user, hasPassword: token.has_password, userNames: token.user_names, groupNames: token.group_names,
-    folders: token.named_folders.map(({ path, name, read_only: isReadOnly }) => ({ url: folder(path), name, isReadOnly })),
+    folders: token.named_folders.map(({ path, name, team: isTeam, read_only: isReadOnly }) => ({ url: folder(path), name, isTeam, isReadOnly })),
   });
 }
 

@@ -11,8 +11,8 @@ import { call, counted, permitted, post } from './node.js';
  * @typedef {{ changed: number, private: number }} Opened
  */
 
-/** Whether the entry is in one of the user's team folders, which follow the home. */
-const isInTeamFolder = (/** @type {Entry} */ { url }) => permitted.folders.slice(1).some(folder => url.startsWith(folder));
+/** Whether the entry is in one of the user's team folders. */
+const isInTeamFolder = (/** @type {Entry} */ { url }) => permitted.folders.some(folder => folder.isTeam && url.startsWith(folder.url));
 
 /** Whether the user may decide who can open the entry. */
 export const isOwnInTeamFolder = (/** @type {Entry} */ entry) =>

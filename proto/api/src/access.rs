@@ -390,6 +390,8 @@ pub struct FolderView {
     pub name: String,
     /// Its present path.
     pub path: String,
+    /// Whether it belongs to a team.
+    pub team: bool,
     /// Whether the user may only read it.
     pub read_only: bool,
 }

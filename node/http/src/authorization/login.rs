@@ -120,6 +120,7 @@ async fn permission(
             permitted.named_folders.push(FolderView {
                 name: display(folder.name.as_bytes()),
                 path,
+                team: folder.kind.gid().is_some(),
                 read_only: folder.is_read_only,
             });
         }
