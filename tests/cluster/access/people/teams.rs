@@ -90,7 +90,8 @@ fn a_laptop_opens_what_it_copies_unless_that_is_private() {
 
     // The nodes must have computed what the laptop predicted.
     let describe = "getfacl -nR work packed | grep -v '^# owner'| sort | uniq -c";
-    let trusted = shell_in(&cluster, &cluster.mount_by_default());
+    let mount = cluster.mount_by_default();
+    let trusted = shell_in(&cluster, &mount);
     assert_eq!(run(describe), trusted(&format!("cd teams/office; {describe}")));
 }
 
