@@ -27,6 +27,7 @@ use super::{Call, xml};
 use crate::files::access::{ATTEMPTS_MAX, Access, changed_each_time, fs_result, if_present, is_outdated};
 use crate::files::conditional::etag;
 use crate::files::error::{ApiError, CallError};
+use crate::files::teams::after_chmod;
 use crate::files::times;
 
 const MICROSOFT: &str = "urn:schemas-microsoft-com:";
@@ -312,8 +313,10 @@ impl Call {
             if found.xattr_count > 0 {
                 known.extend(self.access.query(Query::xattr_names(found.inode)).await?);
             }
+            let mut new_mode = None;
             for operation in changes.iter().flat_map(|change| operation_for(change, &found)) {
                 match &operation {
+                    Operation::SetAttributes { changes, .. } => new_mode = changes.mode.or(new_mode),
                     Operation::SetXattr { name, .. } => {
                         known.insert(name.clone());
                     }
@@ -322,6 +325,9 @@ impl Call {
                     _ => {}
                 }
                 operations.push(operation);
+            }
+            if let Some(mode) = new_mode {
+                operations.extend(after_chmod(&self.access, &resource.names, &found, mode).await?);
             }
             if operations.is_empty() {
                 return Ok(());

@@ -4,11 +4,11 @@
 //! Invariant: only the requests of people have folders, so those of all other clients stay plain POSIX.
 
 use quorumfs_fs::NewFile;
-use quorumfs_proto::command::{NewInode, NewKind};
+use quorumfs_proto::command::{NewInode, NewKind, Target};
 use quorumfs_proto::folder::FolderKind;
 use quorumfs_proto::permissions::Owner;
 use quorumfs_proto::rules::team::Permissions;
-use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, Name};
+use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, Name, Operation};
 
 use super::access::{Access, Xattrs};
 use super::error::CallError;
@@ -74,6 +74,28 @@ impl Arrival {
 /// Whether a move from `from` to `to` leads into another of the user's folders.
 pub(crate) fn changes_folder(rights: &Rights, from: &[Name], to: &[Name]) -> bool {
     rights.folder_kind(from) != rights.folder_kind(to)
+}
+
+/// Returns the operations that must follow when `found`, which is at `path`, gets `mode`. A team's entry then
+/// stays either open or private, as after a `chmod` on a laptop.
+pub(crate) async fn after_chmod(
+    access: &Access,
+    path: &[Name],
+    found: &Attributes,
+    mode: u16,
+) -> Result<Vec<Operation>, CallError> {
+    if access.caller.rights.team_at(path) != Some(found.gid) {
+        return Ok(Vec::new());
+    }
+    let encoded = access.access_acl(found).await?;
+    let list = encoded.and_then(|value| Acl::decode(&value).ok().flatten());
+    let mut changed = Permissions::of(found, list.map(|list| list.with_mode(mode)), None);
+    changed.mode = mode;
+    if found.kind == FileKind::Directory {
+        changed.default = access.default_acl(found).await?;
+    }
+    let wanted = changed.clone().for_team(found.gid);
+    Ok(changed.changes_to(&wanted, Target::Inode(found.inode)))
 }
 
 /// Gives an uploaded file, which is to have `xattrs`, its permissions in the folder of `team`.
