@@ -9,6 +9,7 @@ pub(crate) mod link_targets;
 pub(crate) mod linked_directories;
 pub(crate) mod links;
 pub(crate) mod logins;
+mod membership;
 pub(crate) mod old_rows;
 mod queries;
 pub(crate) mod scope_index;

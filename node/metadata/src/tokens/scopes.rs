@@ -144,6 +144,11 @@ impl View {
         else {
             return Ok(false);
         };
+        if let Some(snapshot) = snapshot
+            && self.predates_access(confinement.token, snapshot)?
+        {
+            return Ok(false);
+        }
         let Some(root) = snapshot.map_or(Some(root), |snapshot| {
             self.summary.scopes.root_in(root, snapshot.id)
         }) else {
@@ -214,6 +219,7 @@ impl View {
     /// flight may create them.
     pub fn check_command(&self, token: TokenId, command: &Command) -> Result<(), Failure> {
         let confinement = self.summary.scopes.confinement(token)?;
+        self.require_part_in_place(token)?;
         for operation in &command.operations {
             match confinement.scope.permits(operation) {
                 Err(_) if self.team_of_token(token)?.is_some() => {
@@ -240,6 +246,7 @@ impl View {
     /// Checks that the token allows `query`. The caller checks the token's secret and expiry.
     pub fn check_query(&self, token: TokenId, query: &Query) -> Result<(), Failure> {
         let confinement = self.summary.scopes.confinement(token)?;
+        self.require_part_in_place(token)?;
         match Scope::inode_required_by(query)? {
             Some(inode) if !self.is_inside(&confinement, inode)? => Err(FsError::Stale.into()),
             Some(inode) if shows_contents(query) => self.require_unwithdrawn(&confinement, inode),

@@ -70,6 +70,17 @@ fn laptop_has_the_folders_of_its_last_invitation() {
         test -z \"$(ls .snapshots | grep early)\"",
     );
 
+    run(
+        a,
+        "mkdir /mnt/shared/office/acme; echo brief >/mnt/shared/office/acme/brief; sync /mnt/shared
+        quorumfs group join office anna --read --only office/acme",
+    );
+    assert_eq!(join("anna"), "acme anna minutes\n");
+    run(
+        laptop,
+        "cd /mnt/files/acme; grep brief brief; fails Read-only touch new",
+    );
+
     // One line and one revocation cover all folders.
     run(
         a,
