@@ -334,6 +334,8 @@ fn comparable(token: &Value) -> Value {
     for field in ["id", "created", "last_use", "role"] {
         fields.remove(field);
     }
+    // These are new too, and must not be set for a credential that has worked.
+    fields.retain(|name, value| !(["ended", "out_of_reach"].contains(&name.as_str()) && *value == false));
     fields["expires"] = fields["expires"].is_string().into();
     let creators = token["created_by"].as_array().expect("a list").iter();
     // The nodes have different names.
