@@ -197,8 +197,6 @@ fn link_ends_for_good_when_its_file_leaves() {
         "whiteout a/d/f a/d/g; mv a/d/g a/d/f",
         "remove a/d/f + create a/d/g; create a/d/f",
         "remove a; mkdir a; mkdir a/d; create a/d/f",
-        "chmod a/d 775; create a/d/private; chmod a/d/private 600; mv a/d/private a/d/f",
-        "chmod a/d 775; create a/d/private; chmod a/d/private 600; link a/d/f a/d/private",
     ] {
         let mut tree = Tree::new();
         tree.run(script);
@@ -207,6 +205,21 @@ fn link_ends_for_good_when_its_file_leaves() {
         tree.node.answer_all(2, &[]);
         tree.node.reclaim(8);
         assert_eq!(tree.delivered(1), None, "after reclaiming: {script}");
+    }
+}
+
+#[test]
+fn private_file_that_takes_the_name_is_withheld_until_it_is_opened() {
+    for script in ["mv p a/d/f", "link a/d/f p", "mv p a/d/f; mv q a/d/f"] {
+        let mut tree = Tree::new();
+        tree.run("chmod a/d 775; create p; create q; chmod p 600; chmod q 600");
+        tree.run(script);
+        assert_eq!(tree.delivered(1), None, "{script}");
+        tree.run("chmod a/d/f 660");
+        assert!(tree.delivered(1).is_some(), "{script}");
+        tree.run("chmod a/d/f 600");
+        tree.share(2, "a/d/f");
+        assert_eq!([1, 2].map(|id| tree.delivered(id).is_some()), [false, true]);
     }
 }
 

@@ -3,7 +3,7 @@
 use quorumfs_proto::{InodeNumber, Name, Timestamp, level, trash};
 
 use super::TokenId;
-use super::links::Link;
+use super::links::{Link, is_private};
 use super::tables::{LinkAnchors, LinkedNames};
 use crate::fault::Failure;
 use crate::view::View;
@@ -24,7 +24,8 @@ pub struct LinkTarget {
 pub enum LinkState {
     /// It does, as far as its issuer may read.
     Working,
-    /// Its file was renamed at this time. It has ended, unless an editor is about to fill the name again.
+    /// Its file was renamed at this time, or a private one has taken the name. It delivers nothing, unless an
+    /// editor is about to finish a save.
     Vacant(Timestamp),
     /// It does not.
     Ended,
@@ -87,13 +88,15 @@ impl View {
         if trash::contains(path.iter().map(Name::as_bytes)) {
             return Ok(None);
         }
+        let mut vacant_since = linked.vacancy.map(|vacancy| vacancy.rename.logged);
+        if vacant_since.is_none() && linked.withheld.is_some() && is_private(&self.attributes(linked.inode)?)
+        {
+            vacant_since = linked.withheld;
+        }
         Ok(Some(LinkTarget {
             path,
             inode: Some(linked.inode),
-            state: match linked.vacancy {
-                Some(vacancy) => LinkState::Vacant(vacancy.rename.logged),
-                None => LinkState::Working,
-            },
+            state: vacant_since.map_or(LinkState::Working, LinkState::Vacant),
         }))
     }
 }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use quorumfs_proto::permissions::Reader;
-use quorumfs_proto::{FileKind, InodeNumber, Name, SessionId, Timestamp};
+use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, SessionId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::identities::Provenance;
@@ -76,6 +76,14 @@ pub(crate) struct LinkedName {
     /// Whether another inode has ever taken the name.
     pub(crate) is_replaced: bool,
     pub(crate) vacancy: Option<Vacancy>,
+    /// When a private file was renamed to it, perhaps by somebody who may not read that file. It is withheld
+    /// while it is private. The links do not end, because LibreOffice sets the mode only after its rename.
+    pub(crate) withheld: Option<Timestamp>,
+}
+
+/// Whether only its owner may read `file`.
+pub(crate) fn is_private(file: &Attributes) -> bool {
+    file.mode & 0o044 == 0
 }
 
 /// The state of a name whose file was renamed within its directory. It lasts until the name is used again.

@@ -3,12 +3,13 @@
 use std::process::Command;
 
 use quorumfs_tests::http::Http;
+use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::{Cluster, Sandbox};
 use serde_json::{Value, json};
 
 use super::administer;
 use super::over_http::Client;
-use crate::s3::access::{quorumfs, text};
+use crate::s3::access::text;
 
 fn share(node: &Http, path: &str) -> Value {
     node.post(&format!("/shares/{path}"), "").expect(&[201]).json()
@@ -26,7 +27,7 @@ fn fetch(node: &Http, link: &Value) -> Option<String> {
 fn link_survives_saving_and_nothing_else() {
     let sandbox = Sandbox::light("link-habits");
     let cluster = Cluster::builder(&sandbox).start();
-    let mount = cluster.mount();
+    let mount = cluster.mount_with(MountOptions::by_default());
     let run = |script: &str| administer(&cluster, &mount, script);
     let vim =
         |options| format!("vim -u NONE -i NONE -es -c 'set {options} backupskip=' -c s/old/new/ -c wq f");
@@ -34,6 +35,8 @@ fn link_survives_saving_and_nothing_else() {
         ("cp ../new f".to_string(), true),
         ("cp --backup ../new f".into(), true),
         ("cp ../new g; mv g f".into(), true),
+        // LibreOffice saves like this.
+        ("cp ../new g; chmod 600 g; mv g f; chmod 660 f".into(), true),
         ("sed -i s/old/new/ f".into(), true),
         ("sed -i.bak s/old/new/ f".into(), true),
         ("rsync -aI ../new f".into(), true),
@@ -41,7 +44,7 @@ fn link_survives_saving_and_nothing_else() {
         (vim("nobackup nowritebackup"), true),
         (vim("writebackup backupcopy=no"), true),
         (vim("backup backupcopy=yes"), true),
-        ("quorumfs put ../new $(basename $PWD)/f".into(), true),
+        ("quorumfs put ../new /$(basename $PWD)/f".into(), true),
         ("cp --remove-destination ../new f".into(), false),
         ("mv f ..; cp ../new f".into(), false),
         ("mv f ..; mv ../f .".into(), false),
@@ -54,12 +57,12 @@ fn link_survives_saving_and_nothing_else() {
             println!("skipped, because {program} is not installed: {habit}");
             continue;
         }
-        run(&format!("mkdir {number}; echo old >{number}/f"));
+        run(&format!("mkdir -m 775 {number}; echo old >{number}/f"));
         let link = share(cluster.http(1), &format!("{number}/f"));
         run(&format!("cd {number}; {habit}"));
         let delivered = fetch(cluster.http(2), &link);
         assert_eq!(delivered.as_deref(), works.then_some("new\n"), "{habit}");
-        let listed = quorumfs(&cluster, "token list");
+        let listed = run("quorumfs token list");
         let line = listed.lines().find(|line| line.contains(&text(&link, "id")));
         assert_eq!(line.unwrap().ends_with("(ended)"), !works, "{habit}: {listed}");
     }
@@ -69,7 +72,7 @@ fn link_survives_saving_and_nothing_else() {
     let [file, folder, top] = ["top/folder/f", "top/folder", "top"].map(|path| share(node, path));
     let linked: Value = node.get("/links/top").expect(&[200]).json();
     assert_eq!(linked, json!([{"name": "folder", "links": 1, "links_below": 1}]));
-    run("echo new >top/folder/f; quorumfs restore top/folder/f --at then");
+    run("echo new >top/folder/f; quorumfs restore /top/folder/f --at then");
     assert_eq!(fetch(node, &file).as_deref(), Some("old\n"));
     run("mkdir -p top/.Trash-0/files top/.Trash-0/info; mv top/folder top/.Trash-0/files");
     assert!(!fetch(node, &top).unwrap().contains("Trash"));

@@ -12,16 +12,14 @@ use std::collections::BTreeMap;
 
 use quorumfs_proto::command::{Condition, NameUse, RenameMode};
 use quorumfs_proto::rules::Rows as _;
-use quorumfs_proto::{
-    Attributes, Command, FileKind, InodeNumber, Name, Operation, OperationResult, Timestamp, trash,
-};
+use quorumfs_proto::{Command, FileKind, InodeNumber, Name, Operation, OperationResult, Timestamp, trash};
 
 use crate::apply::transaction::Transaction;
 use crate::fault::{Failure, StorageFault};
 use crate::limits::TRASHED_ROWS_MAX;
 use crate::sessions::deferral::Deferred;
 use crate::tables::Inodes;
-use crate::tokens::links::{Act, Editor, LinkedName, Vacancy};
+use crate::tokens::links::{Act, Editor, LinkedName, Vacancy, is_private};
 use crate::tokens::tables::LinkedNames;
 
 /// A directory, and a name in it.
@@ -99,16 +97,19 @@ fn successor(
         Operation::Rename { mode: RenameMode::Exchange, from_parent, to_parent, .. }
             if transaction.resolve(*from_parent)? != transaction.resolve(*to_parent)?
     );
-    if entry.kind != FileKind::File
-        || has_left
-        || exposes_private_file(transaction, step, place.0, before.inode, entry.inode)?
-    {
+    if entry.kind != FileKind::File || has_left {
         return Ok(None);
     }
+    let withheld = if is_other {
+        exposes_private_file(transaction, step, place.0, before, entry.inode)?.then_some(step.stamp)
+    } else {
+        before.withheld
+    };
     Ok(Some(LinkedName {
         inode: entry.inode,
         is_replaced: before.is_replaced || is_other,
         vacancy: None,
+        withheld,
         ..before.clone()
     }))
 }
@@ -156,13 +157,13 @@ fn act(transaction: &Transaction, step: &Step<'_>) -> Result<Act, StorageFault> 
     })
 }
 
-/// Whether `step` has put a private file in the place of `old`, in a directory that others may change. They
-/// need no permission on a file to rename it, and could then read it through the link.
+/// Whether `step` has put a private file in the place of a shared one, in a directory that others may change.
+/// They need no permission on a file to rename it, and could then read it through the link.
 fn exposes_private_file(
     transaction: &Transaction,
     step: &Step<'_>,
     directory: InodeNumber,
-    old: InodeNumber,
+    before: &LinkedName,
     new: InodeNumber,
 ) -> Result<bool, StorageFault> {
     let attributes = |inode| match transaction.inodes.get(&inode) {
@@ -175,14 +176,14 @@ fn exposes_private_file(
                 .map(|old| old.attributes),
         ),
     };
-    let is_private = |file: &Attributes| file.mode & 0o044 == 0;
     let Some(new) = attributes(new)?.filter(is_private) else {
         return Ok(false);
     };
+    let old = attributes(before.inode)?.filter(|_| before.withheld.is_none());
     let had_name = matches!(step.operation, Operation::Rename { .. }) || new.links > 1;
     Ok(had_name
         && attributes(directory)?.is_some_and(|directory| directory.mode & 0o022 != 0)
-        && !attributes(old)?.is_some_and(|old| is_private(&old) && old.uid == new.uid))
+        && !old.is_some_and(|old| is_private(&old) && old.uid == new.uid))
 }
 
 /// Whether `directory` is where a file manager puts what it deletes.

@@ -11,7 +11,7 @@ use crate::limits::{LINKS_MAX, level};
 use crate::store::overlay::KeyRange;
 use crate::tables::{Rows as _, Tokens};
 use crate::tokens::TokenId;
-use crate::tokens::links::{Anchor, Delivery, Link, LinkedName};
+use crate::tokens::links::{Anchor, Delivery, Link, LinkedName, is_private};
 use crate::tokens::tables::{LinkAnchors, LinkedNames, Links};
 
 /// The issuer of a link, and the link's own ID.
@@ -109,18 +109,25 @@ impl RowWriter {
             return Err(FsError::Stale.into());
         }
         let place = (directory.inode, name.clone());
-        let mut linked = self.get::<LinkedNames>(&place)?.unwrap_or(LinkedName {
+        let mut known = self.get::<LinkedNames>(&place)?;
+        // The new link is meant for this private file, which the earlier ones must not deliver.
+        if (known.take_if(|known| known.withheld.is_some() && is_private(&found))).is_some() {
+            self.end_links_at(&place);
+        }
+        let mut linked = known.unwrap_or(LinkedName {
             since: self.index,
             links: 0,
             inode,
             kind: found.kind,
             is_replaced: false,
             vacancy: None,
+            withheld: None,
         });
         if linked.links == 0 {
             self.links_mut().add_name(directory.inode);
         }
         linked.links += 1;
+        linked.withheld = None;
         self.put::<LinkedNames>(&place, &linked);
         let anchor = Anchor {
             directory: directory.inode,
