@@ -5,7 +5,7 @@ use quorumfs_tests::mount_tokens::MountToken;
 use quorumfs_tests::{Cluster, Sandbox};
 use serde_json::{Value, json};
 
-use super::{Credential, add_staff, administer, create_token, keys_of, share, text};
+use super::{Credential, add_staff, administer, create_token, keys_of, share};
 
 #[test]
 fn reader_changes_nothing_and_part_shows_nothing_else() {
@@ -95,7 +95,7 @@ fn reader_changes_nothing_and_part_shows_nothing_else() {
     anna.ask(node, "PUT", "/upload/teams/office/acme/more", "x")
         .expect(&[201]);
     ben.ask(node, "PUT", "/upload/teams/office/acme/more", "y")
-        .expect(&[200, 204]);
+        .expect(&[201]);
     anna.ask(node, "GET", "/download/teams/office/plan", "")
         .expect(&[404]);
     assert_eq!(s3.get("/").elements("Name"), ["acme", "anna"]);
@@ -156,7 +156,7 @@ fn folders_keep_their_names_through_renames_and_restores() {
     let user: Value = node.get("/users").json();
     let owned = json!({"name": "old", "scope": "read", "owner": format!("{}:1", user[0]["uid"])});
     let owned = create_token(node, owned);
-    assert!(run("quorumfs user remove anne").contains(&text(&owned, "id")));
+    assert!(run("quorumfs user remove anne").contains("the token \"old\""));
     Credential::token(&owned)
         .ask(node, "GET", "/files?dir=", "")
         .expect(&[401]);
