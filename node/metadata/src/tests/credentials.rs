@@ -249,7 +249,9 @@ fn old_entries_and_the_new_one_give_the_same_record() {
             });
             take_steps(&mut old, after);
             assert_eq!(record(&old), credential, "raised after {raised_after}");
-            assert_eq!(is_whole(&old), !after.is_empty());
+            // A record in the old form derives its user, so giving it to one does not rewrite it.
+            let is_rewritten = after.iter().any(|step| matches!(step, Step::Entry(_)));
+            assert_eq!(is_whole(&old), is_rewritten);
             let view = old.view();
             assert_eq!(
                 view.people().users["anna"].tokens,
