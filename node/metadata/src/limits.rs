@@ -9,6 +9,7 @@ use super::fault::StorageFault;
 pub(super) const PATH_LOCKS_MAX: usize = if cfg!(test) { 4 } else { 4096 };
 
 /// Maximum number of tokens. It is limited because a command that sets a token reads the keys of all tokens.
+/// From level 43 on, a user's account is added regardless.
 pub(super) const TOKENS_MAX: usize = if cfg!(test) { 3 } else { 10_000 };
 /// Maximum number of share links of one token.
 pub(super) const LINKS_MAX: usize = if cfg!(test) { 3 } else { 10_000 };

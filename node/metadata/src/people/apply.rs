@@ -43,7 +43,7 @@ impl RowWriter {
             for (name, user) in &edit.users {
                 let Some(user) = user else { continue };
                 if before.holder(user.account).is_none() {
-                    writer.replace_token(user.account, new_account(name, user.owner))?;
+                    writer.add_account(user.account, new_account(name, user.owner))?;
                 }
                 writer.change_credential(user.account, |account| account.name.clone_from(name))?;
                 for id in user.tokens.keys() {

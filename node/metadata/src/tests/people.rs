@@ -247,3 +247,17 @@ fn entry_has_only_the_rows_that_change() {
     };
     assert_eq!(length_beside(10), length_beside(1000));
 }
+
+#[test]
+fn user_is_added_without_counting_the_tokens() {
+    let mut node = staffed(level::FOLDERS, &[]);
+    for uid in 100..=100 + crate::limits::TOKENS_MAX as u32 {
+        let (user, account) = (format!("user{uid}"), TokenId(uid.into()));
+        make(&mut node, &user);
+        edit(&mut node, |draft| {
+            let new = user_at(draft.view(), Owner { uid, gid: uid }, account, &user);
+            draft.set_user(&user, Some(new));
+        });
+        assert_eq!(node.view().token(account).unwrap().unwrap().name, user);
+    }
+}

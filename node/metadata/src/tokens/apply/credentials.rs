@@ -81,11 +81,19 @@ impl RowWriter {
         Ok(self.put_credential(id, credential)?)
     }
 
+    /// Stores the account of a new user. The number of users has its own limit, so no tokens are counted.
+    pub(crate) fn add_account(&mut self, id: TokenId, account: Credential) -> Result<(), StorageFault> {
+        let mut account = self.with_creators_and_user(id, account)?;
+        account.created = self.now;
+        self.remove_existing::<OpenUntilToken>(&())?;
+        self.put_credential(id, account)
+    }
+
     /// From [`level::CONDITIONS`] on, an API token also enables authentication in a cluster that was open
     /// until its first one.
     fn admit_api_token(&mut self, id: TokenId) -> Result<(), Failure> {
-        let others = self.collect_keys::<Tokens>(KeyRange::ALL, TOKENS_MAX)?;
-        if others.len() == TOKENS_MAX && !others.contains(&id) {
+        let count = self.collect_keys::<Tokens>(KeyRange::ALL, TOKENS_MAX)?.len();
+        if count == TOKENS_MAX && !self.has_token(id)? {
             return Err(FsError::NoSpace.into());
         }
         if self.summary.feature_level >= level::CONDITIONS {
