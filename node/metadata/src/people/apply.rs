@@ -1,15 +1,18 @@
 //! Changes the users and groups, converts those of 0.6.0, and records the uses of tokens and links.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorumfs_proto::folder::FolderKind;
+use quorumfs_proto::command::Target;
+use quorumfs_proto::folder::{FolderKind, MARK_PREFIX};
 use quorumfs_proto::scope::Owner;
-use quorumfs_proto::{FsError, InodeNumber, Sha256, level};
+use quorumfs_proto::{FsError, InodeNumber, Operation, Sha256, level, rules};
 
 use super::old_row::OldPeople;
 use super::records::{Holding, User};
 use super::roster::PeopleEdit;
 use super::tables::{FormerGroups, FormerUsers, GroupRows, LastUses, PeopleEpoch, PeopleRow, UserRows};
+use crate::apply::transaction::Transaction;
 use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
 use crate::limits::TOKENS_MAX;
@@ -205,7 +208,39 @@ impl RowWriter {
             edit.groups.insert(name, Some(group));
         }
         self.put_people(&edit);
-        Ok(())
+        Failure::split(self.atomically(RowWriter::unmark_buckets_with_folders)).map(drop)
+    }
+
+    /// Takes from their tokens the top-level directories that are or contain a home or a team folder. It
+    /// relies on the recorded paths, which have just been resolved.
+    fn unmark_buckets_with_folders(&mut self) -> Result<(), Failure> {
+        let people = self.people();
+        let homes = people.users.values().map(|user| &user.home.directory);
+        let teams = people
+            .groups
+            .values()
+            .filter_map(|group| group.directory.as_ref());
+        let existing = homes
+            .chain(teams)
+            .filter(|folder| folder.anchor.inode().is_some());
+        let mut removals = Vec::new();
+        for top in BTreeSet::from_iter(existing.filter_map(|folder| folder.path.first())) {
+            let bucket = self.lookup(InodeNumber::ROOT, top)?.inode;
+            for name in self.xattr_names(bucket)? {
+                if name.as_bytes().starts_with(MARK_PREFIX.as_bytes()) {
+                    let inode = Target::Inode(bucket);
+                    removals.push(Operation::RemoveXattr { inode, name });
+                }
+            }
+        }
+        if removals.is_empty() {
+            return Ok(());
+        }
+        let mut step = Transaction::new(self, 0);
+        for removal in &removals {
+            rules::apply(&mut step, removal).transpose()?;
+        }
+        step.finish().map(drop)
     }
 
     /// Applies [`crate::LogBody::NoteUse`].

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorumfs_proto::command::{NewKind, OpenBySender, RenameMode, Target};
+use quorumfs_proto::command::{NewKind, OpenBySender, RenameMode, Target, XattrMode};
+use quorumfs_proto::folder::MARK_PREFIX;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::*;
 
@@ -164,6 +165,32 @@ fn upgrade_keeps_names_and_ties_folders_to_inodes() {
             "sales"
         );
     }
+}
+
+#[test]
+fn upgrade_takes_buckets_with_folders_from_their_tokens() {
+    let mut node = staffed(level::OLDEST, &[("hr", "hr/docs"), ("lost", "sales/lost")]);
+    let mark = XattrName::new(format!("{MARK_PREFIX}{:016x}", TOKEN.0)).unwrap();
+    let buckets = ["anna", "hr", "sales"].map(|text| {
+        let bucket = node.view().lookup(ROOT, &name(text)).unwrap().inode;
+        let marking = Operation::SetXattr {
+            inode: Target::Inode(bucket),
+            name: mark.clone(),
+            value: bytes::Bytes::from_static(text.as_bytes()),
+            mode: XattrMode::Set,
+        };
+        node.operate(marking).unwrap();
+        bucket
+    });
+    node.apply(LogBody::RaiseFeatureLevel {
+        level: level::FOLDERS,
+    });
+    let view = node.view();
+    assert_eq!(
+        buckets.map(|bucket| view.xattr(bucket, &mark).is_ok()),
+        [false, false, true]
+    );
+    check_invariants(&view);
 }
 
 #[test]
