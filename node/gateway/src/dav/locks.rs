@@ -198,10 +198,13 @@ impl Call {
             _ => return Err(bad_header("Depth", "expected 0 or infinity")),
         };
         let rights = &self.access.caller.rights;
-        let token = match rights.user().filter(|_| rights.reach.is_some()) {
-            Some(user) => LockToken::of_user(user.uid, rand::random()),
-            None => LockToken(rand::random()),
-        };
+        // A token whose owner is a user ends with that user, so its locks must too.
+        let user_name = &self.access.caller.service.node.user_name;
+        let token =
+            match (rights.owner).filter(|owner| rights.reach.is_some() || user_name(owner.uid).is_some()) {
+                Some(owner) => LockToken::of_user(owner.uid, rand::random()),
+                None => LockToken(rand::random()),
+            };
         let lock = PathLock {
             token,
             mode: if wanted.is_shared {

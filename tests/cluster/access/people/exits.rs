@@ -72,8 +72,15 @@ fn webdav_locks_yield_to_a_removal_and_to_an_administrators_restore() {
         assert_eq!(put(&ben, "changed") == 423, then_locked);
     }
 
-    assert_eq!(put(&ben, "same"), 423);
+    let users: Value = node.get("/users").expect(&[200]).json();
+    let owner = format!("{}:{}", users[0]["uid"], users[0]["gid"]);
+    let script = json!({"name": "script", "scope": "admin", "owner": owner});
+    let created: Value = node.post("/tokens", script.to_string()).expect(&[201]).json();
+    Credential::token(&created)
+        .ask(node, "LOCK", "/dav/office/changed", LOCK)
+        .expect(&[200]);
+    assert_eq!([put(&ben, "same"), put(&ben, "changed")], [423; 2]);
     node.delete("/users/anna").expect(&[200]);
-    assert!(put(&ben, "same") < 300);
+    assert!(put(&ben, "same") < 300 && put(&ben, "changed") < 300);
     assert_eq!(put(&ben, "own"), 423);
 }
