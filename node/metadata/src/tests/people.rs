@@ -254,6 +254,39 @@ fn mount_token_must_fit_the_membership_when_it_is_applied() {
 }
 
 #[test]
+fn full_members_mount_of_a_subfolder_does_not_follow_it_out() {
+    let mut node = staffed(level::FOLDERS, &[("sales", "sales")]);
+    let inode = |node: &Node, text| node.view().resolve(ROOT, &path(text)).unwrap().inode;
+    let (laptop, root) = (TokenId(2), inode(&node, "sales/docs"));
+    let credential = Credential {
+        reach: TokenReach::Mount { root },
+        user: Some(Holder {
+            account: ACCOUNT,
+            holding: Holding::Mount(Some("sales".into())),
+        }),
+        ..Credential::new(Sha256([3; 32]), "laptop".into(), TokenScope::Write)
+    };
+    let creation = LogBody::CreateCredential {
+        id: laptop,
+        credential: Box::new(credential),
+        hold: None,
+        cluster_key: ClusterKey([4; 32]),
+    };
+    assert_eq!(node.apply(creation).result, ApplyResult::Done);
+    assert!(node.view().require_part_in_place(laptop).is_ok());
+    let withdrawal = Operation::Rename {
+        from_parent: Target::Inode(inode(&node, "sales")),
+        from_name: name("docs"),
+        to_parent: Target::Inode(inode(&node, "hr")),
+        to_name: name("withdrawn"),
+        mode: RenameMode::NoReplace,
+        held: OpenBySender::Yes,
+    };
+    node.operate(withdrawal).unwrap();
+    assert!(node.view().require_part_in_place(laptop).is_err());
+}
+
+#[test]
 fn entry_has_only_the_rows_that_change() {
     let length_beside = |others: u32| {
         let mut node = staffed(level::FOLDERS, &[]);

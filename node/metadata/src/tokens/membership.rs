@@ -34,16 +34,32 @@ impl View {
 
     /// Fails if `token` is for a part of a team's folder that has left that folder. A token follows its
     /// directory, which a colleague may have moved into a home.
-    pub(super) fn require_part_in_place(&self, token: TokenId) -> Result<(), Failure> {
+    pub(crate) fn require_part_in_place(&self, token: TokenId) -> Result<(), Failure> {
         let people = &self.summary.people;
-        if let Some((_, user, Holding::Mount(Some(name)))) = people.holder(token)
-            && let Some(membership) = user
-                .groups
-                .get(name)
-                .filter(|membership| membership.part.is_some())
-            && let Some(group) = people.groups.get(name)
-            && self.locate_membership(group, membership)?.is_none()
-        {
+        let (Some((_, user, Holding::Mount(Some(name)))), Some(mount)) =
+            (people.holder(token), self.mount_token(token))
+        else {
+            return Ok(());
+        };
+        let (Some(membership), Some(group)) = (user.groups.get(name), people.groups.get(name)) else {
+            return Ok(());
+        };
+        let root = mount.scope.root;
+        let whole = group.directory.as_ref().and_then(|folder| folder.anchor.inode());
+        // Without an anchor, the team's folder is unknown. A mount of all of it costs no reads.
+        if membership.part.is_none() && whole.is_none_or(|whole| whole == root) {
+            return Ok(());
+        }
+        let is_in_place = match self.locate_membership(group, membership)? {
+            Some(reach) => {
+                reach.inode == root
+                    || self
+                        .directory_path(root, &mount.directory)?
+                        .is_none_or(|path| path.starts_with(&reach.path))
+            }
+            None => false,
+        };
+        if !is_in_place {
             return Err(FsError::AccessDenied.into());
         }
         Ok(())
