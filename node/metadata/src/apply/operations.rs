@@ -11,7 +11,8 @@ use quorumfs_proto::{AclKind, FsError, Operation, OperationResult, Outcome, Time
 use super::transaction::Transaction;
 use super::writer::RowWriter;
 use crate::content::apply::{allocate, append, copy_range, replace_content, write};
-use crate::fates::succession::{new_version, withdraw};
+use crate::fates::saves::new_version;
+use crate::fates::succession::withdraw;
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{CALL_FREED_EXTENTS_MAX, COMMAND_FREED_EXTENTS_MAX, level};
 use crate::locks::files::{change_locks, reclaim_locks, reclaim_shared_locks};
@@ -121,10 +122,14 @@ pub(super) fn run(
 
 fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<OperationResult, Failure> {
     let replaced = new_version(transaction, operation)?;
+    let result = dispatch(transaction, operation)?;
+    withdraw(transaction, replaced.as_slice())?;
+    Ok(result)
+}
+
+fn dispatch(transaction: &mut Transaction, operation: &Operation) -> Result<OperationResult, Failure> {
     if let Some(decided) = quorumfs_proto::rules::apply(transaction, operation) {
-        let result = decided?;
-        withdraw(transaction, replaced.as_slice())?;
-        return Ok(result);
+        return decided;
     }
     match operation {
         Operation::CreateUnlinked { inode } => create_unlinked(transaction, inode),

@@ -55,7 +55,8 @@ impl RowWriter {
         if self.may_be_in_snapshot(inode) {
             saved = self.collect::<History>(HistoryKey::all_of::<Inodes>(&inode), COMPARED_MAX)?;
         }
-        if saved.is_empty() {
+        // For an inode with a reserved number, the history may only say that it did not exist yet.
+        if saved.len() < COMPARED_MAX && saved.iter().all(|(_, value)| value.is_none()) {
             return match self.get::<LastStates>(&inode)? {
                 Some(kept) if kept.copy.is_some() => self.leave_chain(inode, kept),
                 kept => self.leave_chain(inode, LastState::of(record, kept.and_then(|kept| kept.acl))),

@@ -9,11 +9,12 @@
 //! 4. The newest of its records that snapshots have.
 //!
 //! Most files are deleted as the snapshots show them, and need no row. The others get theirs when they are
-//! freed, so an unlink costs nothing.
+//! freed, or when a new version replaces them.
 //!
 //! Invariant: a row in `last_states` belongs to an inode that has a record, live or in the history.
 
 pub(crate) mod apply;
 mod queries;
+pub(crate) mod saves;
 pub(crate) mod succession;
 pub(crate) mod tables;

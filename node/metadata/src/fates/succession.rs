@@ -1,15 +1,13 @@
 //! Chains the inodes that a file has had, so that its earlier versions follow the newest one.
 //!
-//! A move that copies and an upload both give a file another inode. The old one points to the new one in
-//! `last_states`, and the new one back in `predecessors`. An inode of which no record remains leaves the
-//! chain, and passes its last state to its predecessor.
+//! A move that copies, an upload and an editor's save give a file another inode. The old one points to the
+//! new one in `last_states`, and the new one back in `predecessors`. An inode of which no record remains
+//! leaves the chain, and passes its last state to its predecessor.
 //!
 //! Invariant: a row in `predecessors` belongs to an inode that has a record, live or in the history.
 
-use quorumfs_proto::command::IfExists;
 use quorumfs_proto::fate::Withdrawal;
-use quorumfs_proto::rules::Rows as _;
-use quorumfs_proto::{FileKind, FsError, InodeNumber, Operation, OperationResult, level};
+use quorumfs_proto::{FsError, InodeNumber, OperationResult};
 
 use super::tables::{LastStates, Predecessors};
 use crate::apply::transaction::Transaction;
@@ -27,8 +25,11 @@ pub(crate) fn withdraw(
             return Err(FsError::InvalidArgument.into());
         }
         let record = transaction.peek(copy)?.ok_or(FsError::Stale)?;
+        // An inode that this command has created has no row yet.
+        let is_loaded = transaction.inodes.contains_key(&original);
         let writer = &mut *transaction.writer;
-        let has_record = writer.contains::<Inodes>(&original)? || writer.has_saved::<Inodes>(&original)?;
+        let has_record =
+            is_loaded || writer.contains::<Inodes>(&original)? || writer.has_saved::<Inodes>(&original)?;
         if has_record
             && (writer.may_be_in_snapshot(original) || writer.contains::<Predecessors>(&original)?)
         {
@@ -41,38 +42,6 @@ pub(crate) fn withdraw(
         }
     }
     Ok(OperationResult::Done)
-}
-
-/// Returns the old and the new inode if `operation` is about to upload a new version of a file.
-///
-/// An upload keeps the owner. Another owner's file is no new version, and must not open the earlier ones.
-pub(crate) fn new_version(
-    transaction: &mut Transaction,
-    operation: &Operation,
-) -> Result<Option<Withdrawal>, Failure> {
-    let Operation::Link {
-        inode,
-        parent,
-        name,
-        existing: IfExists::Open,
-    } = operation
-    else {
-        return Ok(None);
-    };
-    if transaction.level() < level::PLACES || transaction.writer.snapshots().next_back().is_none() {
-        return Ok(None);
-    }
-    let (parent, copy) = (transaction.number(*parent)?, transaction.number(*inode)?);
-    let Some(original) = transaction.entry(parent, name)?.map(|entry| entry.inode) else {
-        return Ok(None);
-    };
-    let (Some(old), Some(new)) = (transaction.peek(original)?, transaction.peek(copy)?) else {
-        return Ok(None);
-    };
-    let (old, new) = (old.attributes, new.attributes);
-    let are_files = old.kind == FileKind::File && new.kind == FileKind::File;
-    let is_version = are_files && old.links == 1 && new.links == 0 && old.uid == new.uid;
-    Ok(is_version.then_some(Withdrawal { original, copy }))
 }
 
 impl RowWriter {

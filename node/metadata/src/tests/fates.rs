@@ -202,3 +202,46 @@ fn first_version_follows_the_last_upload() {
     office.delete(home, "file");
     assert_eq!(office.directories(), [home, ROOT]);
 }
+
+#[test]
+fn first_version_follows_the_saves_of_editors() {
+    for (is_put_aside, is_one_command) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut office = Office::new();
+        let (team, home) = (office.team, office.home);
+        office.node.snapshot("then");
+        let mut save = vec![create(team, "new", NewKind::File)];
+        save.extend(is_put_aside.then(|| rename((team, "file"), (team, "old"))));
+        save.push(rename((team, "new"), (team, "file")));
+        save.extend(is_put_aside.then(|| unlink(team, "old", OpenBySender::No)));
+        let saves = [save.clone(), save.clone(), save].concat();
+        for operations in saves.chunks(if is_one_command { saves.len() } else { 1 }) {
+            office.node.call(1, Command::of(operations.to_vec())).0.unwrap();
+        }
+        office.run(rename((team, "file"), (home, "file")));
+        assert_eq!(office.directories(), [home, ROOT]);
+        office.delete(home, "file");
+        assert_eq!(office.directories(), [home, ROOT]);
+        office.node.delete_snapshot("then");
+        office.node.free_all();
+        assert_eq!(office.rows(), 0);
+    }
+}
+
+#[test]
+fn replacement_does_not_open_a_private_file() {
+    for (is_other_owner, mode) in [(false, 0o644), (true, 0o600)] {
+        let mut office = Office::new();
+        let team = office.team;
+        office.node.snapshot("then");
+        office.run(chmod(office.file, 0o600));
+        let new = office.node.entry(create(team, "new", NewKind::File));
+        let changes = AttributeChanges {
+            mode: Some(mode),
+            uid: is_other_owner.then_some(4711),
+            ..AttributeChanges::default()
+        };
+        office.run(set(new, changes));
+        office.run(rename((team, "new"), (team, "file")));
+        assert_eq!(office.fate().guard.attributes.inode, office.file);
+    }
+}

@@ -1,7 +1,7 @@
 //! What people may expect after a series of changes: of the present, of the snapshots, and of their links.
 //!
 //! To *withdraw* an entry is to make it private, or to move it where somebody cannot follow. An upload is a
-//! new version of its file, whereas an editor deletes one file and makes another.
+//! new version of its file. An editor deletes one file and makes another, which may count as a new version.
 
 use super::state::{Content, Entry, Id, Person, Place, Seat, State};
 
@@ -50,6 +50,8 @@ pub struct Oracle {
     pub now: State,
     pub snapshots: Vec<Snapshot>,
     pub links: Vec<Link>,
+    /// Pairs of a deleted file and one that may have succeeded it.
+    successors: Vec<(Id, Id)>,
     pub step: u32,
 }
 
@@ -59,6 +61,7 @@ impl Oracle {
             now: State::initial(),
             snapshots: Vec::new(),
             links: Vec::new(),
+            successors: Vec::new(),
             step: 1,
         }
     }
@@ -68,9 +71,10 @@ impl Oracle {
         self.links.iter_mut().filter(move |link| link.place == place)
     }
 
-    /// Frees `place` for an entry that `client` brings.
-    fn fill(&mut self, place: &Place, client: Client) {
+    /// Frees `place` for the entry `new`, which `client` brings.
+    fn fill(&mut self, place: &Place, new: Id, client: Client) {
         if let Some(replaced) = self.now.at(place) {
+            self.successors.push((replaced, new));
             self.now.entries[replaced].is_deleted = true;
         }
         for link in self.links_at(place) {
@@ -83,13 +87,19 @@ impl Oracle {
     }
 
     pub fn add(&mut self, entry: Entry, client: Client) -> Id {
-        self.fill(&entry.place, client);
+        self.fill(&entry.place, self.now.entries.len(), client);
         self.now.entries.push(entry);
         self.now.entries.len() - 1
     }
 
     pub fn remove(&mut self, top: Id) {
         for id in self.now.tree(top) {
+            // A file that was renamed may have been put aside for any other of its directory.
+            let (entry, all) = (&self.now.entries[id], self.now.entries.iter().enumerate());
+            let beside = all.filter(|(_, other)| other.place.directory == entry.place.directory);
+            if entry.disturbed > 0 {
+                self.successors.extend(beside.map(|(other, _)| (id, other)));
+            }
             self.now.entries[id].is_deleted = true;
             let place = self.now.entries[id].place.clone();
             self.links_at(&place)
@@ -123,7 +133,7 @@ impl Oracle {
         if self.now.entries[id].content.is_private {
             self.links_at(&to).for_each(Link::doubt);
         }
-        self.fill(&to, client);
+        self.fill(&to, id, client);
         self.now.entries[id].place = to;
         self.now.entries[id].disturbed = self.step;
         if self.now.area(id) == area {
@@ -145,7 +155,7 @@ impl Oracle {
     /// Notes that an editor has put `new` in the place of `old`, which it has renamed to `backup` or deleted.
     pub fn save(&mut self, old: Id, new: Entry, backup: Option<Place>, client: Client) {
         if let Some(backup) = backup {
-            self.fill(&backup, client);
+            self.fill(&backup, old, client);
             self.now.entries[old].place = backup;
             self.now.entries[old].disturbed = self.step;
         }
@@ -193,8 +203,17 @@ impl Oracle {
 
     /// Whether `person` may get `marker` in any way.
     pub fn may_have(&self, person: Person, marker: &str) -> bool {
-        let is_not_withdrawn =
+        let is_open =
             |file: Id| self.now.may_read(person, file) || self.now.entries[file].owners.contains(&person);
+        let is_not_withdrawn = |file: Id| {
+            let mut later = vec![file];
+            for (old, new) in &self.successors {
+                if later.contains(old) && !later.contains(new) {
+                    later.push(*new);
+                }
+            }
+            later.into_iter().any(is_open)
+        };
         let mut states = self
             .snapshots
             .iter()
