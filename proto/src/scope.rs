@@ -137,12 +137,12 @@ impl Scope {
         }
     }
 
-    /// Like [`Scope::permits`], for a member's mount of a team's folder. [`crate::rules::team`] drops the
-    /// set-ID bits there, because `cp -a` and `mv` would leave a file private if its `chmod` failed.
+    /// Like [`Scope::permits`], for a person's mount. [`crate::rules::team`] drops the set-ID bits there,
+    /// because `cp -a` and `mv` would leave a file private if its `chmod` failed.
     ///
     /// # Errors
     /// As for [`Scope::permits`].
-    pub fn permits_member(&self, operation: &Operation) -> Result<(), FsError> {
+    pub fn permits_person(&self, operation: &Operation) -> Result<(), FsError> {
         if !crate::rules::team::concerns(operation) {
             return self.permits(operation);
         }

@@ -66,7 +66,7 @@ impl Permissions {
     #[must_use]
     pub fn for_team(mut self, gid: u32) -> Permissions {
         let is_directory = self.kind == FileKind::Directory;
-        self.mode &= if is_directory { 0o3777 } else { 0o1777 };
+        self.mode = without_set_id(self.kind, self.mode);
         let list = self.list();
         let is_open = self.is_open(Some(gid));
         if is_open && self.owner.gid != gid && self.mode & READ == 0 && !list.lets_group_read(gid) {
@@ -186,6 +186,15 @@ impl Permissions {
     }
 }
 
+/// On a directory, setgid only passes the group on, so it stays.
+fn without_set_id(kind: FileKind, mode: u16) -> u16 {
+    mode & if kind == FileKind::Directory {
+        0o3777
+    } else {
+        0o1777
+    }
+}
+
 /// Whether `operation` creates an inode or sets its permissions.
 pub fn concerns(operation: &Operation) -> bool {
     match operation {
@@ -206,10 +215,36 @@ pub fn follow<R: Rows>(
     operation: &Operation,
     result: &OperationResult,
 ) -> Result<(), R::Error> {
+    subject(operation, result).map_or(Ok(()), |inode| adapt(rows, gid, inode))
+}
+
+/// Like [`follow`], for a person's mount of the home. It only drops the set-ID bits that `operation` has set.
+pub fn follow_at_home<R: Rows>(
+    rows: &mut R,
+    operation: &Operation,
+    result: &OperationResult,
+) -> Result<(), R::Error> {
+    let sets_mode = !matches!(
+        operation,
+        Operation::SetXattr { .. } | Operation::RemoveXattr { .. }
+    );
+    let Some(inode) = subject(operation, result).filter(|_| sets_mode) else {
+        return Ok(());
+    };
+    let present = Permissions::of(rows.attributes(inode)?, None, None);
+    let wanted = Permissions {
+        mode: without_set_id(present.kind, present.mode),
+        ..present.clone()
+    };
+    change(rows, inode, &present, &wanted)
+}
+
+/// Returns the inode that `operation` has created, or whose permissions it has set.
+fn subject(operation: &Operation, result: &OperationResult) -> Option<InodeNumber> {
     match (operation, result) {
-        (Operation::Create { .. }, OperationResult::Entry { created: false, .. }) => Ok(()),
-        (_, OperationResult::Entry { inode, .. }) if concerns(operation) => adapt(rows, gid, *inode),
-        _ => Ok(()),
+        (Operation::Create { .. }, OperationResult::Entry { created: false, .. }) => None,
+        (_, OperationResult::Entry { inode, .. }) if concerns(operation) => Some(*inode),
+        _ => None,
     }
 }
 
@@ -222,7 +257,16 @@ fn adapt<R: Rows>(rows: &mut R, gid: u32, inode: InodeNumber) -> Result<(), R::E
     };
     let (access, default) = (read(AclKind::Access)?, read(AclKind::Default)?);
     let present = Permissions::of(rows.attributes(inode)?, access, default);
-    for operation in present.changes_to(&present.clone().for_team(gid), Target::Inode(inode)) {
+    change(rows, inode, &present, &present.clone().for_team(gid))
+}
+
+fn change<R: Rows>(
+    rows: &mut R,
+    inode: InodeNumber,
+    present: &Permissions,
+    wanted: &Permissions,
+) -> Result<(), R::Error> {
+    for operation in present.changes_to(wanted, Target::Inode(inode)) {
         super::apply(rows, &operation).transpose()?;
     }
     Ok(())

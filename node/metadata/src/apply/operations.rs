@@ -56,9 +56,12 @@ pub(super) fn run(
     let confinement = writer.summary.scopes.of_session(session, stamp)?;
     let command = &mutation.command;
     command.validate(session)?;
-    let mut team_mount = None;
-    if confinement.is_some() && command.operations.iter().any(team::concerns) {
+    let (mut team_mount, mut is_for_person) = (None, false);
+    if let Some(own) = &confinement
+        && command.operations.iter().any(team::concerns)
+    {
         team_mount = writer.team_mount(session)?;
+        is_for_person = team_mount.is_some() || writer.is_for_person(own.token)?;
     }
     let freed_max = if writer.summary.feature_level >= level::FULL_DISKS {
         CALL_FREED_EXTENTS_MAX
@@ -69,7 +72,7 @@ pub(super) fn run(
     transaction.session = Some(session);
     transaction.confinement = confinement;
     transaction.restore_source = command.restore_source();
-    require_permitted(&transaction, command, team_mount)?;
+    require_permitted(&transaction, command, is_for_person)?;
     transaction.charges = Charges::of(command, transaction.level());
     let recalled = cfg!(debug_assertions).then(|| recalled_for(&transaction, command));
     if transaction.bounded_work() {
@@ -102,6 +105,9 @@ pub(super) fn run(
                 result
             }
         };
+        if is_for_person && team_mount.is_none() {
+            team::follow_at_home(&mut transaction, operation, &result)?;
+        }
         restrict_privileges(&mut transaction, operation)?;
         keep_customized_directory(&mut transaction, operation)?;
         let step = Step {

@@ -222,9 +222,7 @@ impl View {
         self.require_part_in_place(token)?;
         for operation in &command.operations {
             match confinement.scope.permits(operation) {
-                Err(_) if self.team_of_token(token)?.is_some() => {
-                    confinement.scope.permits_member(operation)?
-                }
+                Err(_) if self.is_for_person(token)? => confinement.scope.permits_person(operation)?,
                 decided => decided?,
             }
         }

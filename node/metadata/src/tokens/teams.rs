@@ -1,5 +1,5 @@
-//! Tells which sessions mount a team's folder for one of its members. [`quorumfs_proto::rules::team`] applies
-//! to those, and to no others.
+//! Tells which sessions mount a person's home, or a team's folder for one of its members.
+//! [`quorumfs_proto::rules::team`] applies to those, and to no others.
 
 use quorumfs_proto::{SessionId, level, release};
 
@@ -34,8 +34,20 @@ impl View {
         }))
     }
 
+    /// Whether a mount token is for one of a person's folders. None is below [`level::TEAM_FOLDERS`].
+    pub(crate) fn is_for_person(&self, token: TokenId) -> Result<bool, StorageFault> {
+        let owner = self.mount_token(token).and_then(|token| token.scope.owner);
+        if owner.is_none() || self.summary.feature_level < level::TEAM_FOLDERS {
+            return Ok(false);
+        }
+        let holder = self
+            .mount_credential(token)?
+            .and_then(|credential| credential.user);
+        Ok(holder.is_some_and(|holder| matches!(holder.holding, Holding::Mount(_))))
+    }
+
     /// Returns the group ID of the team for whose member a mount token is.
-    pub(super) fn team_of_token(&self, token: TokenId) -> Result<Option<u32>, StorageFault> {
+    fn team_of_token(&self, token: TokenId) -> Result<Option<u32>, StorageFault> {
         let owner = self.mount_token(token).and_then(|token| token.scope.owner);
         let Some(owner) = owner.filter(|_| self.summary.feature_level >= level::TEAM_FOLDERS) else {
             return Ok(None);

@@ -96,6 +96,22 @@ fn a_laptop_opens_what_it_copies_unless_that_is_private() {
 }
 
 #[test]
+fn a_laptop_drops_set_id_bits_in_the_home() {
+    let sandbox = Sandbox::light("people-home-laptop");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    staff(cluster.http(1));
+    let token = json!({"name": "laptop", "scope": "write", "user": "anna", "directory": "home/anna"});
+    let laptop = MountToken::create(&sandbox, &cluster, token).mount(&sandbox, "");
+    let run = shell_in(&cluster, &laptop);
+    let modes = run(
+        "mkdir ../work; touch ../work/2664 ../work/4755; chmod 2775 ../work
+        for mode in 2664 4755; do chmod $mode ../work/$mode; done
+        cp -a ../work .; stat -c %a work work/2664 work/4755",
+    );
+    assert_eq!(modes, "2775\n664\n755\n");
+}
+
+#[test]
 fn moves_give_a_tree_to_its_new_folder() {
     let sandbox = Sandbox::light("people-team-moves");
     let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();

@@ -19,7 +19,6 @@ use crate::tables::{InodeRecord, Inodes, NumberBlock, Rows as _};
 use crate::tokens::TokenId;
 use crate::tokens::scope_index::Confinement;
 use crate::tokens::tables::{DeadChunks, Reservations, ReservedUntil};
-use crate::tokens::teams::TeamMount;
 
 const SET_GROUP_ID: u16 = 0o2000;
 
@@ -110,7 +109,7 @@ impl RowWriter {
 pub(crate) fn require_permitted(
     transaction: &Transaction,
     command: &Command,
-    team: Option<TeamMount>,
+    is_for_person: bool,
 ) -> Result<(), FsError> {
     let Some(Confinement { scope, .. }) = transaction.confinement() else {
         return Ok(());
@@ -120,7 +119,7 @@ pub(crate) fn require_permitted(
         match operation {
             // The leader appends this operation, and rejects it from a client.
             Operation::RecordWriteLeases { .. } => {}
-            _ if team.is_some() => scope.permits_member(operation)?,
+            _ if is_for_person => scope.permits_person(operation)?,
             _ => scope.permits(operation)?,
         }
         reservations += usize::from(matches!(operation, Operation::ReserveInodes { .. }));
@@ -200,7 +199,7 @@ pub(crate) fn restrict_privileges(
     match attributes.kind {
         FileKind::Directory => Ok(()),
         FileKind::CharacterDevice | FileKind::BlockDevice => Err(FsError::NotPermitted.into()),
-        // In a team's folder, the bit has been dropped already.
+        // On a person's mount, the bit has been dropped already.
         _ if mode & attributes.mode & SET_GROUP_ID != 0 => Err(FsError::NotPermitted.into()),
         _ => drop_privileges(transaction, inode),
     }
