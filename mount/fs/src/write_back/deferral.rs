@@ -113,6 +113,13 @@ impl WriteBack {
             self.reserve_numbers();
         }
         let terms = self.mount.cluster.write_terms()?;
+        // This may be a team's folder, whose rule could take effect before the change is committed.
+        if terms.level < quorumfs_proto::level::TEAM_FOLDERS
+            && scope.is_some_and(|scope| scope.owner.is_some())
+            && quorumfs_proto::rules::team::concerns(operation)
+        {
+            return None;
+        }
         self.queue_other_appends(queue, None);
         let growth = Allowance {
             bytes: 0,
