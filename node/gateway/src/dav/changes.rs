@@ -16,6 +16,7 @@ use axum::response::{IntoResponse as _, Response};
 use quorumfs_api::files::{MODE_HEADER, OWNER_HEADER};
 use quorumfs_fs::{Destination, Detached, NewFile};
 use quorumfs_proto::command::{AttributeChanges, IfExists, NewInode, NewKind, SetTime, Target};
+use quorumfs_proto::object::{ObjectChange, ObjectDetail, ObjectLookup};
 use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::query::DirectoryEntry;
 use quorumfs_proto::rules::team::Permissions;
@@ -407,7 +408,7 @@ impl Running {
             self.set_xattrs(&before, xattrs, copy).await?;
             if access.attributes(source.inode).await?.content_version == before.content_version {
                 self.listed.count(1, 0);
-                self.note_original(&before, copy);
+                self.note_original(&before, copy).await?;
                 return Ok(Unnamed::File(file, NewFile { mode, ..new }));
             }
         }
@@ -416,10 +417,36 @@ impl Running {
         ))
     }
 
-    fn note_original(&self, source: &Attributes, copy: InodeNumber) {
-        if let Some(originals) = &self.originals {
-            originals.note(source, copy);
+    /// In a move, records that `source` has been copied, and gives `copy` its ETag and its headers for S3.
+    async fn note_original(&self, source: &Attributes, copy: InodeNumber) -> Result<(), CallError> {
+        let Some(originals) = &self.originals else {
+            return Ok(());
+        };
+        originals.note(source, copy);
+        if !matches!(source.kind, FileKind::File | FileKind::Directory) {
+            return Ok(());
         }
+        let detail = ObjectDetail {
+            parts: true,
+            extents: false,
+        };
+        let asked = self.filling.object_with(source.inode, Vec::new(), detail);
+        let Some((lookup, _)) = if_present(Box::pin(asked).await)? else {
+            return Ok(());
+        };
+        let ObjectLookup { found, parts, .. } = *lookup;
+        // The record of a later version does not describe the copy.
+        let found = found.filter(|found| {
+            source.kind == FileKind::Directory || found.attributes.content_version == source.content_version
+        });
+        if let Some(record) = found.and_then(|found| found.record).map(Box::new) {
+            let set = Operation::SetObject {
+                inode: Target::Inode(copy),
+                change: ObjectChange::Record { record, parts },
+            };
+            self.filling.apply_unchecked(vec![set]).await?;
+        }
+        Ok(())
     }
 
     /// Returns the permissions with which the copy of `source`, which has `xattrs`, arrives in a folder.
@@ -455,7 +482,7 @@ impl Running {
             self.apply(vec![restoring]).await?;
         }
         self.copy_xattrs(source, tree.inode).await?;
-        self.note_original(source, tree.inode);
+        self.note_original(source, tree.inode).await?;
         self.listed.count(1, 0);
         if depth == Depth::Infinity {
             self.fill_tree(Directory::new(tree.inode, source, None)).await?;
@@ -497,7 +524,7 @@ impl Running {
         self.listed.count(made.len() as u64, bytes);
         for (index, source) in made {
             let copy = self.finish_copy(&source, &outcome, index).await?;
-            self.note_original(&source, copy);
+            self.note_original(&source, copy).await?;
             if source.kind == FileKind::Directory {
                 left.push(Directory::new(copy, &source, None));
             }
@@ -506,7 +533,8 @@ impl Running {
     }
 }
 
-/// [`Keeping`] decides about a copy's permissions. A file also keeps its modification time.
+/// [`Keeping`] decides about a copy's permissions. A file keeps its modification time, and so does a moved
+/// directory.
 impl Copier for Running {
     type Error = ApiError;
 
@@ -528,6 +556,15 @@ impl Copier for Running {
         // A removed directory is emptied gradually. If this one is still linked, its listing was complete.
         if fs_result(access.attributes(from).await)?.map_or(0, |found| found.links) == 0 {
             return Err(lost());
+        }
+        if self.originals.is_some() {
+            let changes = AttributeChanges {
+                mtime: Some(SetTime::At(directory.wanted.mtime)),
+                ..AttributeChanges::default()
+            };
+            let inode = Target::Inode(directory.place);
+            let set = Operation::SetAttributes { inode, changes };
+            access.apply_unchecked(vec![set]).await?;
         }
         Ok(left)
     }

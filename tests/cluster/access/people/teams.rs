@@ -189,6 +189,39 @@ fn moves_give_a_tree_to_its_new_folder() {
 }
 
 #[test]
+fn a_move_that_copies_keeps_times_and_object_metadata() {
+    let sandbox = Sandbox::light("people-move-metadata");
+    let cluster = Cluster::builder(&sandbox).nodes(1).s3().start();
+    let (admin, s3) = (cluster.http(1), cluster.s3(1));
+    for bucket in ["/from", "/into"] {
+        s3.put(bucket, "").expect(&[200]);
+    }
+    s3.ask(
+        "PUT",
+        "/from/job/deep/file",
+        &[("x-amz-meta-colour", "red")],
+        "text",
+    )
+    .expect(&[200]);
+    let etag = s3.head("/from/job/deep/file").etag();
+    admin
+        .ask("PUT", "/quota/into", r#"{"inodes": 100}"#)
+        .expect(&[204]);
+    let mount = cluster.mount_by_default();
+    let run = shell_in(&cluster, &mount);
+    run("touch -d @1000 from/job from/job/deep; sync .");
+    admin
+        .ask_with("MOVE", "/dav/from/job", &[("destination", "/dav/into/job")], "")
+        .expect(&[201]);
+    let moved = s3.head("/into/job/deep/file");
+    assert_eq!(
+        (moved.etag(), moved.header("x-amz-meta-colour")),
+        (etag, Some("red"))
+    );
+    assert_eq!(run("stat -c %Y into/job into/job/deep"), "1000\n1000\n");
+}
+
+#[test]
 fn an_administrator_opens_a_folder_to_its_team() {
     let sandbox = Sandbox::light("people-team-open");
     let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
