@@ -58,6 +58,8 @@ pub(super) struct SourceAndDestination {
     pub(super) to: Resource,
     /// Whether an existing destination may be replaced.
     pub(super) may_replace: bool,
+    /// Whether a move ignores the WebDAV locks in its source.
+    pub(super) overrides_locks: bool,
 }
 
 /// What a copy keeps of its source, besides the data and the `user.` attributes.
@@ -170,6 +172,7 @@ impl Call {
             from,
             to,
             may_replace,
+            overrides_locks: false,
         };
         let is_new = match transfer {
             Transfer::Move => self.move_to(paths).await?,

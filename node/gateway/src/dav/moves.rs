@@ -1,4 +1,4 @@
-//! MOVE, and the handover of a removed user's home.
+//! MOVE, and the handover of a leaving user's home.
 //!
 //! A move is a rename. If it leads into another of a person's folders, the tree then gets the permissions of
 //! that folder. Where a rename is impossible, as across a quota boundary, the tree is copied with shared
@@ -20,7 +20,7 @@ use super::Call;
 use super::changes::{Keeping, SourceAndDestination, requirements_of_destination};
 use super::syntax::headers::Depth;
 use crate::files::access::{ATTEMPTS_MAX, Caller, changed_each_time, fs_result, is_outdated};
-use crate::files::conditional::Entry;
+use crate::files::conditional::{Entry, Guard, Version};
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::locate::display_names;
 use crate::files::originals::{Originals, has_names_elsewhere, require_readable, require_removable};
@@ -34,6 +34,16 @@ struct Renamed {
     entry: Entry,
     /// Whether the destination did not exist before.
     is_new: bool,
+}
+
+impl SourceAndDestination {
+    /// Returns the conditions for taking the source, which is `from`, away.
+    fn requirements_of_source(&self, guard: &Guard, from: &Entry) -> Result<Vec<Operation>, ApiError> {
+        if self.overrides_locks {
+            return Ok(vec![from.unchanged(Version::Any)]);
+        }
+        guard.requirements(from, PathUse::Removes)
+    }
 }
 
 impl Call {
@@ -87,7 +97,7 @@ impl Call {
             let (from, _) = self.entry(&paths.from).await?;
             let (into, _) = self.destination_entry(paths).await?;
             let guard = self.guard(&paths.from).await?;
-            let mut operations = guard.requirements(&from, PathUse::Removes)?;
+            let mut operations = paths.requirements_of_source(&guard, &from)?;
             operations.extend(requirements_of_destination(&guard, &into)?);
             let mut mode = RenameMode::NoReplace;
             match &into.found {
@@ -125,11 +135,8 @@ impl Call {
 
     async fn copy_and_remove(self, paths: SourceAndDestination, keeping: Keeping) -> Result<bool, ApiError> {
         let (from, _) = self.entry(&paths.from).await?;
-        let unlocked = self
-            .guard(&paths.from)
-            .await?
-            .of_locks()
-            .requirements(&from, PathUse::Removes)?;
+        let guard = self.guard(&paths.from).await?.of_locks();
+        let unlocked = paths.requirements_of_source(&guard, &from)?;
         // The user's own read-only directories move too, as they would with a rename.
         let access = self.access.clone().building();
         access.apply_unchecked(unlocked.clone()).await?;
@@ -149,7 +156,7 @@ impl Call {
 }
 
 impl Gateway {
-    /// Moves the `home` of a removed user into `heirs_home`, and gives all of it to `heir`. It is called
+    /// Moves the `home` of a leaving user into `heirs_home`, and gives all of it to `heir`. It is called
     /// `name` there, with a number if that is taken. Returns the new path.
     ///
     /// # Errors
@@ -186,6 +193,7 @@ impl Gateway {
             from,
             to,
             may_replace: false,
+            overrides_locks: true,
         };
         let (_, parent) = call.destination_entry(&paths).await?;
         let arrival = Arrival {

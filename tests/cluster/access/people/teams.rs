@@ -176,12 +176,19 @@ fn moves_give_a_tree_to_its_new_folder() {
     );
     assert_eq!(ben.get("home/ben/copied/deep/new"), 200);
 
+    // A handover that does not fit ends the leaver's access, and can be repeated.
+    admin
+        .ask("PUT", "/quota/home/anna", r#"{"inodes": 2}"#)
+        .expect(&[204]);
+    admin.delete("/users/ben?files_to=anna").expect(&[507]);
+    assert_eq!(ben.get("home/ben/copied/deep/new"), 401);
     admin
         .ask("PUT", "/quota/home/anna", r#"{"inodes": 100}"#)
         .expect(&[204]);
     admin.delete("/users/ben?files_to=nobody").expect(&[404]);
     let removed: Value = admin.delete("/users/ben?files_to=anna").expect(&[200]).json();
     assert_eq!(removed["files_moved_to"], "home/anna/ben");
+    admin.delete("/users/ben").expect(&[404]);
     assert_eq!(
         ["own", "deep/plan"].map(|file| anna.put(&format!("home/anna/ben/copied/{file}"))),
         [201; 2]

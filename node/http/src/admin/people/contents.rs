@@ -1,5 +1,5 @@
 //! What an administrator does to all files of a folder: opening them to their team, and handing over those of
-//! a removed user.
+//! a user who leaves.
 
 use std::sync::Arc;
 
@@ -83,8 +83,8 @@ impl Home {
     }
 }
 
-/// The move of one user's home into another's. It follows the removal, which must neither wait for it nor
-/// fail with it.
+/// The move of one user's home into another's. The user loses all access first, but stays listed until the
+/// move has succeeded, so that the removal can be repeated.
 pub(super) struct Handover {
     leaver: Home,
     heir: Home,
@@ -99,32 +99,24 @@ impl Handover {
                 Err(ErrorCode::InvalidParameter.because("the files must go to another user"))
             }
             Some(heir) => Ok(Some(Handover {
-                leaver: Home::of(view, leaver)?,
+                leaver: Home::of(view, leaver)
+                    .map_err(|error| error.hint("remove the user without --files-to"))?,
                 heir: Home::of(view, heir)?,
             })),
         }
     }
 
-    /// Moves the home if that is `planned`, and returns its new path.
-    pub(super) async fn run(
-        planned: Option<Handover>,
-        gateway: &Gateway,
-    ) -> Result<Option<String>, ApiError> {
-        let Some(Handover { leaver, heir }) = planned else {
-            return Ok(None);
-        };
+    /// Moves the home, and returns its new path.
+    pub(super) async fn run(self, gateway: &Gateway) -> Result<String, ApiError> {
+        let Handover { leaver, heir } = self;
         let moved = gateway.hand_over_home(&leaver.path, &leaver.user, &heir.path, heir.owner);
-        match moved.await {
-            Ok(path) => Ok(Some(display(&joined(&path)))),
-            Err(error) => {
-                let Home { user, owner, path } = leaver;
-                Err(error.hint(format!(
-                    "{user} is removed, but not all files were handed over; to try again, add the user once more with \
-                     `--uid {}` and the home /{}",
-                    owner.uid,
-                    display(&joined(&path))
-                )))
-            }
-        }
+        let path = moved.await.map_err(|error| {
+            error.hint(format!(
+                "{} has lost all access, but stays listed until the files are handed over; remove the cause, and \
+                 repeat the command",
+                leaver.user
+            ))
+        })?;
+        Ok(display(&joined(&path)))
     }
 }

@@ -270,6 +270,11 @@ async fn remove(
         .map(|heir| rules::user(&people, heir).cloned())
         .transpose()?;
     let home = user_view(&view, &name, &user).map_err(unreadable)?.home;
+    // Until the files have moved, a record without a password, tokens or groups remembers the home.
+    let placeholder = handover.is_some().then(|| {
+        let (account, home) = (TokenText::random().id, user.home.directory.clone());
+        folders::new_user(&name, user.owner, account, home, FolderNames::default())
+    });
     let exit = blocking(move || Exit::plan(&view, &user, successor.as_ref()))
         .await?
         .map_err(refusal)?;
@@ -281,13 +286,25 @@ async fn remove(
         }
     }
     update(&parts.context, &|draft| {
-        rules::remove_user(draft, &name, heir.as_deref(), &exit.issuers)
+        rules::remove_user(draft, &name, heir.as_deref(), &exit.issuers)?;
+        match &placeholder {
+            Some(placeholder) => rules::add_user(draft, &name, placeholder.clone()),
+            None => Ok(()),
+        }
     })
     .await?;
     end_links_beyond_reach(&node).await?;
+    let mut files_moved_to = None;
+    if let Some(handover) = handover {
+        files_moved_to = Some(handover.run(&gateway).await?);
+        update(&parts.context, &|draft| {
+            rules::remove_user(draft, &name, None, &BTreeSet::new())
+        })
+        .await?;
+    }
     Ok(Json(RemovedUser {
         home,
-        files_moved_to: Handover::run(handover, &gateway).await?,
+        files_moved_to,
         ended: exit.ended,
         handed_over: exit.handed_over,
     }))
