@@ -119,25 +119,35 @@ impl View {
         Ok(Some(fate))
     }
 
-    /// Fails with [`FsError::AccessDenied`] if `inode` is in a snapshot, and has since been taken out of the
-    /// reach of a token with a fixed owner. Such a token stands for a person, who keeps only their own files.
+    /// Fails with [`FsError::AccessDenied`] if `inode` [is withdrawn](View::is_withdrawn).
     pub(crate) fn require_unwithdrawn(
         &self,
         confinement: &Confinement,
         inode: InodeNumber,
     ) -> Result<(), Failure> {
-        if let Some(person) = confinement.scope.owner
-            && inode.is_past()
+        if self.is_withdrawn(confinement, inode)? {
+            return Err(FsError::AccessDenied.into());
+        }
+        Ok(())
+    }
+
+    /// Whether `inode` is in a snapshot, and has since been taken out of the reach of a token with a fixed
+    /// owner. Such a token stands for a person, who keeps only their own files.
+    pub(crate) fn is_withdrawn(
+        &self,
+        confinement: &Confinement,
+        inode: InodeNumber,
+    ) -> Result<bool, StorageFault> {
+        let Some(person) = confinement.scope.owner else {
+            return Ok(false);
+        };
+        Ok(inode.is_past()
             && !inode.is_list()
             && self.summary.feature_level >= level::PLACES
             && confinement.scope.root != InodeNumber::ROOT
             && self
                 .owner_outside(confinement, inode)?
-                .is_some_and(|owner| owner != person.uid)
-        {
-            return Err(FsError::AccessDenied.into());
-        }
-        Ok(())
+                .is_some_and(|owner| owner != person.uid))
     }
 
     /// Returns the last owner of `inode` if its last place is outside the scope, or lost.

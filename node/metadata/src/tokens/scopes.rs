@@ -302,6 +302,9 @@ impl View {
                 };
                 return Err(error.into());
             }
+            if self.is_withdrawn(confinement, found.inode)? {
+                return Err(FsError::NotFound.into());
+            }
             at = found.inode;
             last = Some(found);
         }
@@ -338,7 +341,8 @@ impl View {
             shown.end = page.end;
             for mut entry in page.entries {
                 after = entry.cookie;
-                if directory.is_list() && !self.is_inside(confinement, entry.inode)? {
+                let is_hidden = directory.is_list() && !self.is_inside(confinement, entry.inode)?;
+                if is_hidden || self.is_withdrawn(confinement, entry.inode)? {
                     continue;
                 }
                 if let Some(mut found) = entry.attributes.take()

@@ -22,6 +22,10 @@ fn withdrawn_file_is_closed_to_all_but_its_owner() {
 
         node.operate(rename((inner, "f"), (b, "out"))).unwrap();
         assert_eq!(is_denied(&node), is_closed);
+        let missing = ask(&node, Query::resolve(top, vec![name("f")])).err();
+        assert_eq!(missing, is_closed.then_some(FsError::NotFound));
+        let page = ask(&node, Query::read_directory(top, 0, 4096, EntryDetail::Name)).unwrap();
+        assert_eq!(page.entries.iter().all(|entry| entry.inode != then), is_closed);
         assert_eq!(
             fate(&node),
             if is_closed {
