@@ -11,6 +11,7 @@ use quorumfs_flow::Activity;
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::command::Predecessor;
 use quorumfs_proto::lease::{WriteLease, WriteTerms};
+use quorumfs_proto::query::PastQuery;
 use quorumfs_proto::scope::Scope;
 use quorumfs_proto::{
     ChunkId, ClientRequest, ClientResponse, ClusterId, Command, FsError, InodeNumber, Operation, Outcome,
@@ -408,6 +409,8 @@ impl crate::interface::Cluster for Client {
                     true => None,
                     false => Some(self.inner.queries.acquire().await.expect("never closed")),
                 };
+                // A leader of the previous release cannot decode these, which their callers expect.
+                let is_new = matches!(query, Query::Fate { .. } | Query::Past(PastQuery::Renamed { .. }));
                 let call = codec::encode(&ClientRequest::Query(query));
                 let decision = self
                     .inner
@@ -418,6 +421,7 @@ impl crate::interface::Cluster for Client {
                     .ok_or(FsError::Io)?;
                 Ok(decision.reply.map(|reply| match reply {
                     ClientResponse::Reply(answer) => answer,
+                    ClientResponse::Refused(Refusal::Invalid { .. }) if is_new => Err(FsError::NotSupported),
                     ClientResponse::Refused(Refusal::Invalid { reason }) => Err(invalid_call(&reason)),
                     reply => {
                         tracing::error!(reply = describe_reply(&reply), "unexpected reply to a query");

@@ -178,8 +178,8 @@ impl Snapshots {
             return Ok(None);
         }
         match self.metadata.ask(Query::fate(then.inode, directory)).await {
-            // The upgrade is incomplete. A leader of the previous release cannot decode the query.
-            Err(FsError::NotSupported | FsError::InvalidArgument) => Ok(None),
+            // The upgrade is incomplete.
+            Err(FsError::NotSupported) => Ok(None),
             fate => fate,
         }
     }
