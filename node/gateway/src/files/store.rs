@@ -91,6 +91,8 @@ pub(crate) struct Target {
     pub(crate) new_file: NewFile,
     replaced: Option<Attributes>,
     /// When the lookup of the path began. `replaced` shows whatever was stored before.
+    lookup_began: Instant,
+    /// When it ended. A slow lookup does not make its result old.
     resolved: Instant,
 }
 
@@ -259,7 +261,7 @@ impl Upload {
 
     /// Checks the path and returns the target.
     pub(crate) async fn resolve_target(&self) -> Result<Target, ApiError> {
-        let resolved = Instant::now();
+        let lookup_began = Instant::now();
         let (parents, _) = self.path.split();
         let (directory, existing) = tokio::join!(
             locate::locate_directory(&self.access, parents),
@@ -288,15 +290,15 @@ impl Upload {
             Some(_) => None,
             None => self.access.default_acl(&directory).await?,
         };
-        self.target(resolved, &directory, missing, existing, default_acl)
+        self.target(lookup_began, &directory, missing, existing, default_acl)
             .await
     }
 
-    /// Returns the target for a path whose lookup began at `resolved`. `directory` is its deepest existing
-    /// directory, which has `default_acl`.
+    /// Returns the target for a path whose lookup began at `lookup_began`. `directory` is its deepest
+    /// existing directory, which has `default_acl`.
     pub(crate) async fn target(
         &self,
-        resolved: Instant,
+        lookup_began: Instant,
         directory: &Attributes,
         missing: Vec<Name>,
         existing: Option<Attributes>,
@@ -377,7 +379,8 @@ impl Upload {
             destination,
             new_file,
             replaced: entry.found,
-            resolved,
+            lookup_began,
+            resolved: Instant::now(),
         })
     }
 
@@ -431,7 +434,7 @@ impl Upload {
         let Some(request) = request.filter(|request| is_first || request.is_abandoned()) else {
             return Ok(Some(destination));
         };
-        let since = last.filter(|last| last.stored > target.resolved);
+        let since = last.filter(|last| last.stored > target.lookup_began);
         match since.map_or(target.replaced.as_ref(), |last| last.file.as_ref()) {
             file if request.is_abandoned() && is_later(file, last, &request.arrival) => {
                 let path = display_names(self.path.names());
