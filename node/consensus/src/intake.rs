@@ -125,8 +125,11 @@ impl Stream {
         request: &AppendEntriesRequest<TypeConfig>,
         applied: impl FnOnce() -> u64,
     ) -> Option<LogId> {
+        if !self.intake.log.waits_for_space() {
+            return None;
+        }
         // The entries of an earlier request may not have reached the log yet.
-        if !self.intake.log.waits_for_space() || !self.answers.upgrade()?.unanswered.lock().is_empty() {
+        if !self.answers.upgrade()?.unanswered.lock().is_empty() {
             return None;
         }
         let applied = applied();
