@@ -223,6 +223,8 @@ impl Mutator {
             }))
         };
         let void = || encode(void_command());
+        // A leader of the previous release cannot decode this operation, which its caller expects.
+        let is_new = matches!(command.operations.last(), Some(Operation::Withdraw(_)));
         let mut call = encode(command);
         let mut given_up: Option<FsError> = None;
         let mut sends = 0;
@@ -280,6 +282,7 @@ impl Mutator {
                         None => FsError::TimedOut,
                     }
                 }
+                (ClientResponse::Refused(Refusal::Invalid { .. }), None) if is_new => FsError::NotSupported,
                 (ClientResponse::Refused(Refusal::Invalid { reason }), None) => invalid_call(&reason),
                 (ClientResponse::Refused(Refusal::NeverDecided), given_up) => {
                     self.sessions.mark_lost(&epoch, "it has ended");

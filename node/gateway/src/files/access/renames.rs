@@ -72,11 +72,10 @@ impl Access {
     }
 }
 
-/// Converts the errors of a cluster that does not have places yet into `None`. A leader of the previous
-/// release cannot decode the request.
+/// Converts the error of a cluster that does not have places yet into `None`.
 fn if_upgraded<T>(result: Result<T, CallError>) -> Result<Option<T>, CallError> {
     match result {
-        Err(CallError::Rejected(FsError::NotSupported | FsError::InvalidArgument)) => Ok(None),
+        Err(CallError::Rejected(FsError::NotSupported)) => Ok(None),
         result => result.map(Some),
     }
 }
