@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use quorumfs_proto::{ChunkId, FileKind, InodeNumber};
 
-use crate::fates::tables::{LastStates, Predecessors};
+use crate::fates::tables::{LastStates, Predecessors, VacatedPlaces};
 use crate::fault::StorageFault;
 use crate::places::invariants::check_places;
 use crate::quotas::tables::UnnamedBytes;
@@ -48,6 +48,8 @@ impl View {
         remembered.extend(
             self.collect_keys::<Predecessors>(KeyRange::prefix(b"predecessor".as_slice()), usize::MAX)?,
         );
+        let vacated = KeyRange::prefix(b"vacated".as_slice());
+        remembered.extend(self.collect_keys::<VacatedPlaces>(vacated, usize::MAX)?);
         for inode in remembered {
             assert!(
                 self.contains::<Inodes>(&inode)? || self.has_saved::<Inodes>(&inode)?,

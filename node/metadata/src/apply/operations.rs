@@ -11,7 +11,7 @@ use quorumfs_proto::{AclKind, FsError, Operation, OperationResult, Outcome, Time
 use super::transaction::Transaction;
 use super::writer::RowWriter;
 use crate::content::apply::{allocate, append, copy_range, replace_content, write};
-use crate::fates::saves::new_version;
+use crate::fates::saves::{new_version, note_vacated};
 use crate::fates::succession::withdraw;
 use crate::fault::{Failure, StorageFault};
 use crate::limits::{CALL_FREED_EXTENTS_MAX, COMMAND_FREED_EXTENTS_MAX, level};
@@ -128,7 +128,9 @@ pub(super) fn run(
 
 fn operate(transaction: &mut Transaction, operation: &Operation) -> Result<OperationResult, Failure> {
     let replaced = new_version(transaction, operation)?;
+    let first_change = transaction.place_changes.len();
     let result = dispatch(transaction, operation)?;
+    note_vacated(transaction, first_change)?;
     withdraw(transaction, replaced.as_slice())?;
     Ok(result)
 }

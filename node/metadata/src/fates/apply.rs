@@ -2,7 +2,7 @@
 
 use quorumfs_proto::{AclKind, InodeNumber, level};
 
-use super::tables::{LastStates, Predecessors};
+use super::tables::{LastStates, Predecessors, VacatedPlaces};
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::RowWriter;
 use crate::fault::{Failure, StorageFault};
@@ -51,6 +51,7 @@ impl RowWriter {
             return Ok(());
         }
         let inode = record.attributes.inode;
+        self.remove_existing::<VacatedPlaces>(&inode)?;
         let mut saved = Vec::new();
         if self.may_be_in_snapshot(inode) {
             saved = self.collect::<History>(HistoryKey::all_of::<Inodes>(&inode), COMPARED_MAX)?;
@@ -82,8 +83,14 @@ impl RowWriter {
         Ok(())
     }
 
-    /// Removes the last state of `inode` if its last record has left the history.
+    /// Removes the last state and the vacated place of `inode` if its last record has left the history.
     pub(crate) fn forget_last_state(&mut self, inode: InodeNumber) -> Result<(), StorageFault> {
+        if self.contains::<VacatedPlaces>(&inode)?
+            && !self.contains::<Predecessors>(&inode)?
+            && !self.has_saved::<Inodes>(&inode)?
+        {
+            self.remove::<VacatedPlaces>(&inode);
+        }
         if let Some(last) = self.get::<LastStates>(&inode)?
             && !self.contains::<Inodes>(&inode)?
             && !self.has_saved::<Inodes>(&inode)?

@@ -1,7 +1,8 @@
 //! Recognizes the operations with which a file gets a new inode as its next version.
 //!
 //! An upload links the new inode over the old one. An editor either renames it over the old one, or renames
-//! the old one aside, fills the name, and then removes the old one.
+//! the old one aside, fills the name, and then removes the old one. An old one that it keeps as a backup is a
+//! file of its own.
 //!
 //! Invariant: a replacement does not open the earlier versions of a file to somebody who could not read it.
 
@@ -13,16 +14,14 @@ use quorumfs_proto::permissions::READ;
 use quorumfs_proto::rules::Rows as _;
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Operation, level};
 
-use super::tables::Predecessors;
+use super::tables::{Predecessors, VacatedPlaces};
 use crate::apply::transaction::Transaction;
 use crate::fault::{Failure, StorageFault};
 use crate::store::overlay::KeyRange;
-use crate::tables::{Dirents, InodeRecord, Inodes};
+use crate::tables::{Dirents, InodeRecord, Inodes, PlaceChange};
 
-/// A file that is removed longer than this after its last change was not put aside for a save.
-const SAVE_TIME_MAX: Duration = Duration::from_secs(60);
-/// Maximum number of a file's inodes that are looked up in the newest snapshot.
-const SEARCHED_MAX: usize = 16;
+/// The longest pause between two steps of a save.
+const SAVE_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Returns the old and the new inode if `operation` is about to remove a file that has a new version.
 pub(crate) fn new_version(
@@ -88,37 +87,60 @@ fn file_at(
     }
 }
 
-/// If `file` has just been renamed to `name` within `directory`, returns what has the name that it had in
-/// the newest snapshot.
+/// Remembers the names that files with earlier versions have left, by the place changes from `first` on.
+pub(crate) fn note_vacated(transaction: &mut Transaction, first: usize) -> Result<(), StorageFault> {
+    let changes = &transaction.place_changes[first..];
+    let writer = &mut *transaction.writer;
+    if writer.snapshots().next_back().is_none() {
+        return Ok(());
+    }
+    for PlaceChange { inode, place, .. } in changes.iter().filter(|change| !change.is_added) {
+        let loaded = transaction.inodes.get(inode);
+        if !loaded.is_some_and(|file| file.kind() == FileKind::File && file.record.attributes.links > 0) {
+            continue;
+        }
+        let has_left_directory = changes
+            .iter()
+            .any(|other| other.inode == *inode && other.place.slot().0 != place.slot().0);
+        if has_left_directory {
+            writer.remove_existing::<VacatedPlaces>(inode)?;
+        } else if writer.may_be_in_snapshot(*inode) || writer.contains::<Predecessors>(inode)? {
+            writer.put::<VacatedPlaces>(inode, place);
+        }
+    }
+    Ok(())
+}
+
+/// If `file` has just been put aside as `name` in `directory`, returns what has its former name.
 fn at_former_name(
     transaction: &Transaction,
     file: &Attributes,
     directory: InodeNumber,
     name: &Name,
 ) -> Result<Option<InodeRecord>, StorageFault> {
-    if file.ctime.plus(SAVE_TIME_MAX) < transaction.now {
+    let writer = &*transaction.writer;
+    let former = writer.get::<VacatedPlaces>(&file.inode)?;
+    let Some(slot) = former
+        .map(|place| place.slot())
+        .filter(|slot| slot.0 == directory)
+    else {
+        return Ok(None);
+    };
+    // What a snapshot shows under its new name is a file of its own.
+    if writer.may_be_in_snapshot(file.inode)
+        && let Some(then) = writer.get_at::<Inodes>(writer.snapshots().next_back(), &file.inode)?
+        && then.place.map(|place| place.slot()) == Some((directory, name.cookie()))
+    {
         return Ok(None);
     }
-    let writer = &*transaction.writer;
-    let mut inode = file.inode;
-    for _ in 0..SEARCHED_MAX {
-        if writer.may_be_in_snapshot(inode)
-            && let Some(then) = writer.get_at::<Inodes>(writer.snapshots().next_back(), &inode)?
-            && then.attributes.links > 0
-            && let Some(slot) = then.place.map(|place| place.slot())
-        {
-            if slot.0 != directory || slot.1 == name.cookie() {
-                break;
-            }
-            let found = writer.layers.first::<Dirents>(KeyRange::prefix(&slot))?;
-            return found.map_or(Ok(None), |(_, entry)| transaction.peek(entry.inode));
-        }
-        let Some(earlier) = writer.get::<Predecessors>(&inode)? else {
-            break;
-        };
-        inode = earlier;
-    }
-    Ok(None)
+    let Some((_, entry)) = writer.layers.first::<Dirents>(KeyRange::prefix(&slot))? else {
+        return Ok(None);
+    };
+    let (now, deadline) = (transaction.now, file.ctime.plus(SAVE_PAUSE_MAX));
+    // A large file takes longer to write, but it is begun at once, and has only just been finished.
+    let is_slow_save = |new: &Attributes| new.birth_time <= deadline && now <= new.ctime.plus(SAVE_PAUSE_MAX);
+    let new = transaction.peek(entry.inode)?;
+    Ok(new.filter(|new| now <= deadline || is_slow_save(&new.attributes)))
 }
 
 /// Whether an editor can have made `new` from `old`: its owner could read that, a private file has stayed

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorumfs_proto::InodeNumber;
 
-use crate::tables::{InodeRecord, LastState, rows, rows_of_meta};
+use crate::tables::{InodePlace, InodeRecord, LastState, rows, rows_of_meta};
 
 rows! {
     /// The last states that differ from what the snapshots show.
@@ -13,6 +13,8 @@ rows! {
 rows_of_meta! {
     /// For the `copy` of a last state, the inode that has this state.
     Predecessors(b"predecessor", InodeNumber, InodeNumber),
+    /// For a file with earlier versions, the last name that it has left without leaving its directory.
+    VacatedPlaces(b"vacated", InodeNumber, InodePlace),
 }
 
 impl LastState {

@@ -73,7 +73,7 @@ single_layout! {
     Vec<crate::machines::Use>, crate::machines::Fence,
     crate::snapshots::retention::RetentionRecord, super::records::LastState,
     quorumfs_proto::layout::LayoutTable, crate::people::OldPeople, quorumfs_proto::Timestamp,
-    crate::people::User, crate::people::Group,
+    super::places::InodePlace, crate::people::User, crate::people::Group,
     quorumfs_proto::scope::Owner, quorumfs_proto::Sha256,
     super::sorted_names::SortedEntry, (InodeNumber, Vec<u8>),
     InodeNumber, quorumfs_proto::SessionId, crate::tokens::tables::ScopeOrigin,

@@ -228,6 +228,36 @@ fn first_version_follows_the_saves_of_editors() {
 }
 
 #[test]
+fn first_version_follows_a_save_under_another_name() {
+    for is_moved in [false, true] {
+        let mut office = Office::new();
+        let (team, home) = (office.team, office.home);
+        let drafts = directory(&mut office.node, team, "drafts");
+        let place = if is_moved { drafts } else { team };
+        office.node.snapshot("then");
+        office.run(rename((team, "file"), (place, "renamed")));
+        office.run(rename((place, "renamed"), (place, "old")));
+        office.run(create(place, "renamed", NewKind::File));
+        office.delete(place, "old");
+        office.run(rename((place, "renamed"), (home, "file")));
+        assert_eq!(office.directories(), [home, ROOT]);
+    }
+}
+
+#[test]
+fn kept_backup_is_a_file_of_its_own() {
+    let mut office = Office::new();
+    let (team, home) = (office.team, office.home);
+    office.node.snapshot("then");
+    office.run(rename((team, "file"), (team, "file.bak")));
+    office.run(create(team, "file", NewKind::File));
+    office.node.snapshot("both");
+    office.delete(team, "file.bak");
+    office.run(rename((team, "file"), (home, "file")));
+    assert_eq!(office.fate().whereabouts, Whereabouts::Unmoved);
+}
+
+#[test]
 fn replacement_does_not_open_a_private_file() {
     for (is_other_owner, mode) in [(false, 0o644), (true, 0o600)] {
         let mut office = Office::new();

@@ -335,6 +335,7 @@ pub fn dump(view: &View) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
     dump_table::<crate::places::tables::FurtherPlaces>(view, b"", &mut rows);
     dump_table::<crate::fates::tables::LastStates>(view, b"", &mut rows);
     dump_table::<crate::fates::tables::Predecessors>(view, b"predecessor", &mut rows);
+    dump_table::<crate::fates::tables::VacatedPlaces>(view, b"vacated", &mut rows);
     dump_table::<PathLocks>(view, b"", &mut rows);
     dump_table::<Snapshots>(view, b"", &mut rows);
     dump_table::<History>(view, b"", &mut rows);
