@@ -34,6 +34,8 @@ pub enum Habit {
     Vim,
     /// It writes a new file with the same permissions, renames the old one to `NAME.bak`, and then the new.
     Sed,
+    /// It writes a new file with the same permissions, and renames that over the old one.
+    SedWithoutBackup,
     /// It writes a new file, renames the old one and then the new, and deletes the old one.
     Word,
 }
@@ -256,6 +258,7 @@ impl Desk<'_> {
                 "f={file}; mv $f $f~; cp --attributes-only --preserve=mode $f~ $f; echo {marker} >$f; rm $f~"
             )),
             Habit::Sed => self.run(&format!("sed -i.bak 's/.*/{marker}/' {file}")),
+            Habit::SedWithoutBackup => self.run(&format!("sed -i 's/.*/{marker}/' {file}")),
             Habit::Word if self.hand.door == Door::Laptop => self.run(&format!(
                 "f={file} new={new_address} old={old_address}; echo {marker} >$new; mv $f $old; mv $new $f; rm $old"
             )),

@@ -1,7 +1,11 @@
 //! What people may expect after a series of changes: of the present, of the snapshots, and of their links.
 //!
 //! To *withdraw* an entry is to make it private, or to move it where somebody cannot follow. An upload is a
-//! new version of its file. An editor deletes one file and makes another, which may count as a new version.
+//! new version of its file, and so is an editor's save: earlier versions are withdrawn with the newest one. A
+//! backup that an editor keeps is a file of its own. A person who replaces a file by hand with the steps of
+//! an editor may have saved it or deleted it.
+
+use std::collections::BTreeMap;
 
 use super::state::{Content, Entry, Id, Person, Place, Seat, State};
 
@@ -52,6 +56,10 @@ pub struct Oracle {
     pub links: Vec<Link>,
     /// Pairs of a deleted file and one that may have succeeded it.
     successors: Vec<(Id, Id)>,
+    /// The files that an editor has replaced. Only their successors say who may read them.
+    saved: Vec<Id>,
+    /// The place that each entry had before its last rename.
+    vacated: BTreeMap<Id, Place>,
     pub step: u32,
 }
 
@@ -62,6 +70,8 @@ impl Oracle {
             snapshots: Vec::new(),
             links: Vec::new(),
             successors: Vec::new(),
+            saved: Vec::new(),
+            vacated: BTreeMap::new(),
             step: 1,
         }
     }
@@ -94,12 +104,13 @@ impl Oracle {
 
     pub fn remove(&mut self, top: Id) {
         for id in self.now.tree(top) {
-            // A file that was renamed may have been put aside for any other of its directory.
-            let (entry, all) = (&self.now.entries[id], self.now.entries.iter().enumerate());
-            let beside = all.filter(|(_, other)| other.place.directory == entry.place.directory);
-            if entry.disturbed > 0 {
-                self.successors.extend(beside.map(|(other, _)| (id, other)));
+            let directory = self.now.entries[id].place.directory;
+            let former = self.vacated.get(&id).filter(|place| place.directory == directory);
+            if let Some(new) = former.and_then(|place| self.now.at(place)) {
+                self.successors.push((id, new));
             }
+        }
+        for id in self.now.tree(top) {
             self.now.entries[id].is_deleted = true;
             let place = self.now.entries[id].place.clone();
             self.links_at(&place)
@@ -134,6 +145,7 @@ impl Oracle {
             self.links_at(&to).for_each(Link::doubt);
         }
         self.fill(&to, id, client);
+        self.vacated.insert(id, from);
         self.now.entries[id].place = to;
         self.now.entries[id].disturbed = self.step;
         if self.now.area(id) == area {
@@ -158,6 +170,9 @@ impl Oracle {
             self.fill(&backup, old, client);
             self.now.entries[old].place = backup;
             self.now.entries[old].disturbed = self.step;
+            self.vacated.insert(old, new.place.clone());
+        } else {
+            self.saved.push(old);
         }
         self.add(new, client);
     }
@@ -201,19 +216,26 @@ impl Oracle {
         marker.filter(|_| is_alive && self.now.may_read(link.creator, file))
     }
 
+    /// Returns `file`, and then all that may be later versions of it.
+    fn lineage(&self, file: Id) -> Vec<Id> {
+        let mut all = vec![file];
+        while let Some(&(_, new)) = self
+            .successors
+            .iter()
+            .find(|(old, new)| all.contains(old) && !all.contains(new))
+        {
+            all.push(new);
+        }
+        all
+    }
+
     /// Whether `person` may get `marker` in any way.
     pub fn may_have(&self, person: Person, marker: &str) -> bool {
-        let is_open =
-            |file: Id| self.now.may_read(person, file) || self.now.entries[file].owners.contains(&person);
-        let is_not_withdrawn = |file: Id| {
-            let mut later = vec![file];
-            for (old, new) in &self.successors {
-                if later.contains(old) && !later.contains(new) {
-                    later.push(*new);
-                }
-            }
-            later.into_iter().any(is_open)
+        let is_open = |file: Id| {
+            (!self.saved.contains(&file) && self.now.may_read(person, file))
+                || self.now.entries[file].owners.contains(&person)
         };
+        let is_not_withdrawn = |file: Id| self.lineage(file).into_iter().any(is_open);
         let mut states = self
             .snapshots
             .iter()
@@ -233,7 +255,12 @@ impl Oracle {
             let namesakes = self.now.entries.iter().filter(|other| other.place == entry.place);
             entry.disturbed == then.entries[id].disturbed && namesakes.count() == 1
         };
+        let is_at_hand = |later: Id| {
+            self.now.may_read(person, later)
+                && self.now.entries[later].place.directory == then.entries[file].place.directory
+        };
         then.may_read(person, file)
+            && self.lineage(file).into_iter().skip(1).all(is_at_hand)
             && then.membership(person, file) == self.now.membership(person, file)
             && then.upwards(file).all(has_stayed)
     }

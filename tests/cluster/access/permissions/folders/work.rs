@@ -250,7 +250,7 @@ fn save(trial: &mut Trial<'_, '_>, person: Person) -> Attempt {
     let Entry { place, content, .. } = trial.oracle.now.entries[file].clone();
     let (hand, creates_private) = creating_hand(trial, person, &[Drive, Laptop, Laptop, Laptop], &place)?;
     let habit = match hand.door {
-        Laptop => trial.choose(&[Habit::Vim, Habit::Sed, Habit::Word]),
+        Laptop => trial.choose(&[Habit::Vim, Habit::Sed, Habit::SedWithoutBackup, Habit::Word]),
         _ => Habit::Word,
     };
     let marker = trial.new_marker();
