@@ -26,6 +26,7 @@ use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, N
 
 use super::resource::{Resource, destination};
 use super::syntax::headers::{Depth, overwrite};
+use super::unfinished::Mark;
 use super::{Call, bad_header};
 use crate::files::access::{
     ATTEMPTS_MAX, Access, OpenFile, Unlinked, Xattrs, changed_each_time, fs_result, if_present, is_outdated,
@@ -132,6 +133,10 @@ impl Call {
             None => true,
             Some(value) => overwrite(value).ok_or_else(|| bad_header("Overwrite", "expected T or F"))?,
         };
+        if transfer == Transfer::Move && from.found.is_none() {
+            Box::pin(self.finish_renaming_move(from, to)).await?;
+            return Ok(StatusCode::CREATED.into_response());
+        }
         let source = match transfer {
             Transfer::Move => from.of_any_kind()?,
             Transfer::Copy => from.existing()?,
@@ -299,6 +304,8 @@ struct Running {
 enum Unnamed {
     File(OpenFile, NewFile),
     Tree(Detached),
+    /// A symbolic link or a special file. It has no data, so the command that names it also creates it.
+    Special,
 }
 
 impl Running {
@@ -312,8 +319,14 @@ impl Running {
         let copy = match source.kind {
             FileKind::Directory => Unnamed::Tree(self.copy_tree(&source, depth).await?),
             FileKind::File => self.copy_file(&source).await?,
-            _ => return Err(FsError::NotSupported.into()),
+            _ => Unnamed::Special,
         };
+        if let Unnamed::Tree(tree) = &copy
+            && self.originals.is_some()
+        {
+            let mark = Mark::of_move(source.inode, &paths.to.names);
+            mark.set(&call.access, tree.inode).await?;
+        }
         for _ in 0..ATTEMPTS_MAX {
             let (into, _) = call.destination_entry(&paths).await?;
             let replaced = into.found.as_ref();
@@ -340,7 +353,7 @@ impl Running {
             before.extend(requirements_of_destination(&guard, &into)?);
             // Linking a file replaces anything but a directory by itself.
             if replaced
-                .is_some_and(|found| found.kind == FileKind::Directory || source.kind == FileKind::Directory)
+                .is_some_and(|found| found.kind == FileKind::Directory || source.kind != FileKind::File)
             {
                 before.push(into.removal());
             }
@@ -369,6 +382,7 @@ impl Running {
                     before.push(into.linking(Target::Inode(tree.inode), IfExists::Refuse));
                     call.access.apply(before).await.map(drop)
                 }
+                Unnamed::Special => self.copy_special(&source, &into, before).await,
             };
             if unless_outdated(named)?.is_some() {
                 if let Unnamed::Tree(tree) = copy {
@@ -379,6 +393,26 @@ impl Running {
             call.resolve_again(&mut paths).await?;
         }
         Err(changed_each_time())
+    }
+
+    /// Creates the copy of a symbolic link or a special file as `into`, in one command with `operations`.
+    async fn copy_special(
+        &self,
+        source: &Attributes,
+        into: &Entry,
+        mut operations: Vec<Operation>,
+    ) -> Result<(), CallError> {
+        let create = |inode| Operation::Create {
+            parent: Target::Inode(into.parent),
+            name: into.name(),
+            inode,
+            existing: IfExists::Refuse,
+        };
+        let index = self.begin_copy(&mut operations, source, create).await?;
+        let outcome = self.call.access.apply(operations).await?;
+        let copy = self.finish_copy(source, &outcome, index).await?;
+        self.listed.count(1, 0);
+        self.note_original(source, copy).await
     }
 
     /// Copies one consistent version of a file, retrying if it is modified.

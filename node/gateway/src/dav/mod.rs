@@ -26,6 +26,7 @@ mod moves;
 mod properties;
 mod resource;
 pub mod syntax;
+mod unfinished;
 
 use axum::body::Body;
 use axum::extract::Request;

@@ -11,7 +11,7 @@ use quorumfs_proto::fate::Withdrawal;
 use quorumfs_proto::query::FILES_ASKED_MAX;
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Operation};
 
-use super::access::{Access, unless_outdated};
+use super::access::{Access, if_visible, unless_outdated};
 use super::conditional::{Entry, Version};
 use super::error::{ApiError, CallError, ErrorCode};
 use super::locate::display_names;
@@ -108,6 +108,44 @@ impl Originals {
             .lock()
             .entry(source.inode)
             .or_insert(Copied { copy, version });
+    }
+
+    /// Rebuilds the record of an interrupted move of the directory `top` to `copy`. A file counts as copied
+    /// if the one at its place there has its size and its modification time, which a move keeps.
+    pub(crate) async fn matching(
+        access: &Access,
+        top: &Entry,
+        copy: &Attributes,
+    ) -> Result<Originals, CallError> {
+        let originals = Originals::default();
+        let mut directories = HashMap::new();
+        let mut pages = TreePages::of(top.clone());
+        while let Some(batch) = pages.next(access).await? {
+            for (entry, found) in with_inodes(&batch) {
+                let twin = match directories.get(&entry.parent).copied() {
+                    Some(parent) => if_visible(access.lookup(None, parent, &entry.name()).await)?,
+                    None => Some(copy.clone()),
+                };
+                let Some(twin) = twin.filter(|twin| twin.kind == found.kind) else {
+                    continue;
+                };
+                let is_copied = match found.kind {
+                    FileKind::File => (twin.size, twin.mtime) == (found.size, found.mtime),
+                    FileKind::Symlink => {
+                        access.read_link(twin.inode).await? == access.read_link(found.inode).await?
+                    }
+                    _ => twin.rdev == found.rdev,
+                };
+                if is_copied {
+                    originals.note(found, twin.inode);
+                }
+                if found.kind == FileKind::Directory {
+                    directories.insert(found.inode, twin.inode);
+                    pages.enter(entry);
+                }
+            }
+        }
+        Ok(originals)
     }
 
     /// Returns `inode` with its copy, unless that lacks some of its data.

@@ -182,6 +182,8 @@ fn moves_give_a_tree_to_its_new_folder() {
         .expect(&[204]);
     admin.delete("/users/ben?files_to=anna").expect(&[507]);
     assert_eq!(ben.get("home/ben/copied/deep/new"), 401);
+    let users: Vec<Value> = admin.ask("GET", "/users", "").expect(&[200]).json();
+    assert!(users.iter().all(|user| user["name"] != "ben"));
     admin
         .ask("PUT", "/quota/home/anna", r#"{"inodes": 100}"#)
         .expect(&[204]);
@@ -189,10 +191,82 @@ fn moves_give_a_tree_to_its_new_folder() {
     let removed: Value = admin.delete("/users/ben?files_to=anna").expect(&[200]).json();
     assert_eq!(removed["files_moved_to"], "home/anna/ben");
     admin.delete("/users/ben").expect(&[404]);
+    admin.delete("/users/ben?files_to=anna").expect(&[404]);
     assert_eq!(
         ["own", "deep/plan"].map(|file| anna.put(&format!("home/anna/ben/copied/{file}"))),
         [201; 2]
     );
+}
+
+/// Defines `mark SOURCE DESTINATION`, which leaves the mark of an interrupted move.
+const MARK: &str = r#"mark() { setfattr -n trusted.quorumfs.move -v "$(stat -c %i $1)/$2" $2; }"#;
+
+#[test]
+fn repeating_an_interrupted_move_completes_it() {
+    let sandbox = Sandbox::light("people-move-repeated");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let admin = cluster.http(1);
+    let [anna, ben, carl] = staff(admin);
+    for file in ["renamed/plan", "copied/gone", "copied/left", "copied/changed"] {
+        assert_eq!(anna.put(&format!("teams/office/{file}")), 201);
+    }
+    assert_eq!(carl.put("home/carl/notes"), 201);
+    let mount = cluster.mount_by_default();
+    let run = shell_in(&cluster, &mount);
+    let owners = |paths: &str| run(&format!("stat -c %u {paths} | uniq | wc -l"));
+
+    run("mv teams/office/renamed home/ben; sync .");
+    let repeat = |job: &str| ben.transfer("MOVE", &format!("teams/office/{job}"), &format!("home/ben/{job}"));
+    assert_eq!(repeat("renamed"), 404);
+    run(&format!("{MARK}; mark home/ben/renamed home/ben/renamed; sync ."));
+    assert_eq!([repeat("renamed"), repeat("renamed")], [201, 404]);
+    assert_eq!(owners("home/ben home/ben/renamed home/ben/renamed/plan"), "1\n");
+
+    run(&format!(
+        "{MARK}; cp -a teams/office/copied home/ben; mark teams/office/copied home/ben/copied
+        rm teams/office/copied/gone; echo more >>teams/office/copied/changed; sync ."
+    ));
+    assert_eq!(repeat("copied"), 409);
+    assert_eq!(run("ls teams/office/copied"), "changed\n");
+    run("cp -a teams/office/copied/changed home/ben/copied; sync .");
+    assert_eq!(repeat("copied"), 201);
+    assert_eq!(
+        run("ls teams/office home/ben/copied | xargs"),
+        "home/ben/copied: changed gone left teams/office:\n"
+    );
+
+    admin.delete("/users/carl").expect(&[200]);
+    run(&format!(
+        "{MARK}; setfattr -n trusted.quorumfs.handover.carl -v home/carl home/anna
+        mv home/carl home/anna; mark home/anna/carl home/anna/carl; sync ."
+    ));
+    let removed: Value = admin.delete("/users/carl?files_to=anna").expect(&[200]).json();
+    assert_eq!(removed["files_moved_to"], "home/anna/carl");
+    assert_eq!(owners("home/anna home/anna/carl home/anna/carl/notes"), "1\n");
+}
+
+#[test]
+fn a_symbolic_link_moves_across_a_quota_boundary() {
+    let sandbox = Sandbox::light("people-move-link");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let admin = cluster.http(1);
+    let [anna, ..] = staff(admin);
+    admin
+        .ask("PUT", "/quota/home/anna", r#"{"inodes": 100}"#)
+        .expect(&[204]);
+    let mount = cluster.mount_by_default();
+    let run = shell_in(&cluster, &mount);
+    for (target, status) in [("first", 201), ("second", 204)] {
+        run(&format!("ln -s {target} teams/office/link; sync ."));
+        assert_eq!(
+            anna.transfer("MOVE", "teams/office/link", "home/anna/link"),
+            status
+        );
+        assert_eq!(
+            run("ls teams/office; readlink home/anna/link"),
+            format!("{target}\n")
+        );
+    }
 }
 
 #[test]

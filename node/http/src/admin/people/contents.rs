@@ -15,7 +15,7 @@ use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_node_gateway::files::{Gateway, PrivateEntries};
 use quorumfs_node_shared::node::Node;
-use quorumfs_node_shared::people::folders::unreadable;
+use quorumfs_node_shared::people::folders::{claim, unreadable};
 use quorumfs_node_shared::people::rules;
 use quorumfs_proto::Name;
 use quorumfs_proto::scope::Owner;
@@ -66,7 +66,6 @@ fn present_path(view: &View, folder: &FolderRecord, owner: &str) -> Result<Vec<N
 
 /// A user's home.
 struct Home {
-    user: String,
     owner: Owner,
     path: Vec<Name>,
 }
@@ -76,47 +75,74 @@ impl Home {
         let people = view.people();
         let user = rules::user(&people, name)?;
         Ok(Home {
-            user: name.to_string(),
             owner: user.owner,
             path: present_path(view, &user.home.directory, name)?,
         })
     }
 }
 
-/// The move of one user's home into another's. The user loses all access first, but stays listed until the
-/// move has succeeded, so that the removal can be repeated.
+/// The move of one user's home into another's. The user is removed first, and the heir's home remembers the
+/// handover until it has succeeded, so that the removal can be repeated.
 pub(super) struct Handover {
-    leaver: Home,
+    leaver: String,
+    home: Vec<Name>,
     heir: Home,
 }
 
 impl Handover {
-    /// Checks what can be checked before `leaver` is removed. Returns `None` without an `heir`.
-    pub(super) fn plan(view: &View, leaver: &str, heir: Option<&str>) -> Result<Option<Handover>, ApiError> {
-        match heir {
-            None => Ok(None),
-            Some(heir) if heir == leaver => {
-                Err(ErrorCode::InvalidParameter.because("the files must go to another user"))
-            }
-            Some(heir) => Ok(Some(Handover {
-                leaver: Home::of(view, leaver)
-                    .map_err(|error| error.hint("remove the user without --files-to"))?,
-                heir: Home::of(view, heir)?,
-            })),
+    /// Checks what can be checked before `leaver` is removed, and records the handover.
+    pub(super) async fn begin(
+        gateway: &Gateway,
+        view: &View,
+        leaver: &str,
+        heir: &str,
+    ) -> Result<Handover, ApiError> {
+        if heir == leaver {
+            return Err(ErrorCode::InvalidParameter.because("the files must go to another user"));
         }
+        let home =
+            Home::of(view, leaver).map_err(|error| error.hint("remove the user without --files-to"))?;
+        let heir = Home::of(view, heir)?;
+        gateway.announce_handover(&home.path, leaver, &heir.path).await?;
+        Ok(Handover {
+            leaver: leaver.to_string(),
+            home: home.path,
+            heir,
+        })
     }
 
-    /// Moves the home, and returns its new path.
-    pub(super) async fn run(self, gateway: &Gateway) -> Result<String, ApiError> {
-        let Handover { leaver, heir } = self;
-        let moved = gateway.hand_over_home(&leaver.path, &leaver.user, &heir.path, heir.owner);
+    /// Returns the unfinished handover from the removed user `leaver` to `heir`, if there is one.
+    pub(super) async fn resume(
+        gateway: &Gateway,
+        view: &View,
+        leaver: &str,
+        heir: &str,
+    ) -> Result<Option<Handover>, ApiError> {
+        let heir = Home::of(view, heir)?;
+        let Some(home) = gateway.announced_home(leaver, &heir.path).await? else {
+            return Ok(None);
+        };
+        // The directory may have become somebody's folder since.
+        claim(view, &home, "").map_err(|error| error.hint("move what is left of the files by hand"))?;
+        let leaver = leaver.to_string();
+        Ok(Some(Handover { leaver, home, heir }))
+    }
+
+    /// Returns the path that the home had.
+    pub(super) fn home(&self) -> String {
+        display(&joined(&self.home))
+    }
+
+    /// Moves the home, and returns its new path unless nothing was left to do.
+    pub(super) async fn run(self, gateway: &Gateway) -> Result<Option<String>, ApiError> {
+        let Handover { leaver, home, heir } = self;
+        let moved = gateway.hand_over_home(&home, &leaver, &heir.path, heir.owner);
         let path = moved.await.map_err(|error| {
             error.hint(format!(
-                "{} has lost all access, but stays listed until the files are handed over; remove the cause, and \
-                 repeat the command",
-                leaver.user
+                "{leaver} has been removed, but the files are not all handed over; remove the cause, and \
+                 repeat the command"
             ))
         })?;
-        Ok(display(&joined(&path)))
+        Ok(path.map(|path| display(&joined(&path))))
     }
 }

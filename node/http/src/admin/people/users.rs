@@ -263,18 +263,30 @@ async fn remove(
     let parts = parts(&node)?;
     let view = confirmed_view(parts).await?;
     let people = view.people();
+    let files_to = query.files_to.as_deref();
+    if let Some(receiver) = files_to
+        && !people.users.contains_key(&name)
+        && let Some(handover) = Handover::resume(&gateway, &view, &name, receiver).await?
+    {
+        end_links_beyond_reach(&node).await?;
+        let home = handover.home();
+        return Ok(Json(RemovedUser {
+            home,
+            files_moved_to: handover.run(&gateway).await?,
+            ended: Vec::new(),
+            handed_over: Vec::new(),
+        }));
+    }
     let user = rules::user(&people, &name)?.clone();
-    let handover = Handover::plan(&view, &name, query.files_to.as_deref())?;
     let successor = heir
         .as_ref()
         .map(|heir| rules::user(&people, heir).cloned())
         .transpose()?;
     let home = user_view(&view, &name, &user).map_err(unreadable)?.home;
-    // Until the files have moved, a record without a password, tokens or groups remembers the home.
-    let placeholder = handover.is_some().then(|| {
-        let (account, home) = (TokenText::random().id, user.home.directory.clone());
-        folders::new_user(&name, user.owner, account, home, FolderNames::default())
-    });
+    let handover = match files_to {
+        Some(receiver) => Some(Handover::begin(&gateway, &view, &name, receiver).await?),
+        None => None,
+    };
     let exit = blocking(move || Exit::plan(&view, &user, successor.as_ref()))
         .await?
         .map_err(refusal)?;
@@ -286,22 +298,14 @@ async fn remove(
         }
     }
     update(&parts.context, &|draft| {
-        rules::remove_user(draft, &name, heir.as_deref(), &exit.issuers)?;
-        match &placeholder {
-            Some(placeholder) => rules::add_user(draft, &name, placeholder.clone()),
-            None => Ok(()),
-        }
+        rules::remove_user(draft, &name, heir.as_deref(), &exit.issuers)
     })
     .await?;
     end_links_beyond_reach(&node).await?;
-    let mut files_moved_to = None;
-    if let Some(handover) = handover {
-        files_moved_to = Some(handover.run(&gateway).await?);
-        update(&parts.context, &|draft| {
-            rules::remove_user(draft, &name, None, &BTreeSet::new())
-        })
-        .await?;
-    }
+    let files_moved_to = match handover {
+        Some(handover) => handover.run(&gateway).await?,
+        None => None,
+    };
     Ok(Json(RemovedUser {
         home,
         files_moved_to,
