@@ -40,6 +40,7 @@ use quorumfs_node_http::public_buckets::current_public_buckets;
 use quorumfs_node_http::stopping::until_stopping;
 use quorumfs_node_http::{admin, pages, status};
 use quorumfs_node_shared::node::Node;
+use quorumfs_node_shared::people::folders::BucketsWithFolders;
 use quorumfs_runtime::tls::Certificates;
 
 /// The gRPC flow-control windows. With the defaults, 1 MiB messages reach only half the throughput
@@ -201,6 +202,7 @@ pub async fn serve_http(
     };
     let s3_url = urls.s3.clone();
     let for_locks = for_restores.clone();
+    let (for_folders, buckets) = (node.clone(), BucketsWithFolders::default());
     let state = RestState {
         client: client.clone(),
         // Cannot fail: the status has only numbers, names and lists.
@@ -216,6 +218,7 @@ pub async fn serve_http(
             Box::pin(async move { current_public_buckets(&node).await })
         }),
         user_name: Arc::new(move |uid| for_locks.parts()?.context.view().user_name(uid)),
+        contains_folder: Arc::new(move |name| buckets.contains(&for_folders.parts()?.context.view(), name)),
         request_timeout: Duration::from_millis(config.request_timeout_ms),
         timeouts: limits.timeouts,
     };

@@ -84,6 +84,9 @@ pub type StatusSource = Arc<dyn Fn() -> Value + Send + Sync>;
 pub type PublicBucketSource =
     Arc<dyn Fn() -> BoxFuture<'static, Option<Vec<(Vec<Name>, StatusPublicBucket)>>> + Send + Sync>;
 
+/// See [`RestState::contains_folder`].
+pub type FolderTest = Arc<dyn Fn(&Name) -> Option<bool> + Send + Sync>;
+
 /// Returns the options of the filesystem of a node.
 pub fn filesystem_options() -> FsOptions {
     FsOptions {
@@ -140,6 +143,8 @@ pub struct RestState {
     pub public_buckets: PublicBucketSource,
     /// Returns the name of the user with an ID.
     pub user_name: Arc<dyn Fn(u32) -> Option<String> + Send + Sync>,
+    /// Returns whether a top-level directory is or contains a home or a team folder, if this node knows.
+    pub contains_folder: FolderTest,
     /// Returns the feature level that this node has applied.
     pub feature_level: Arc<dyn Fn() -> u32 + Send + Sync>,
     /// The time for which a request waits for a quorum ([`REQUEST_TIMEOUT`]).

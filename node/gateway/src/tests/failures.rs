@@ -96,6 +96,7 @@ async fn without_a_client_the_reason_is_reported() {
         feature_level: Arc::new(|| quorumfs_proto::level::NEWEST),
         purge_obstacle: Arc::new(|| None),
         user_name: Arc::new(|_| None),
+        contains_folder: Arc::new(|_| Some(false)),
         backup_facts: Arc::new(|_| Box::pin(async { None })),
         public_buckets: Arc::new(|| Box::pin(async { None })),
         request_timeout: Duration::from_secs(2),

@@ -104,6 +104,7 @@ fn rest_state(
         feature_level: Arc::new(|| quorumfs_proto::level::NEWEST),
         purge_obstacle: Arc::new(|| None),
         user_name: Arc::new(|_| None),
+        contains_folder: Arc::new(|_| Some(false)),
         backup_facts: Arc::new(|_| Box::pin(async { Some(BackupFacts::default()) })),
         public_buckets: Arc::new(|| Box::pin(async { None })),
         request_timeout,

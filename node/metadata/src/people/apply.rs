@@ -1,6 +1,5 @@
 //! Changes the users and groups, converts those of 0.6.0, and records the uses of tokens and links.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorumfs_proto::command::Target;
@@ -211,20 +210,11 @@ impl RowWriter {
         Failure::split(self.atomically(RowWriter::unmark_buckets_with_folders)).map(drop)
     }
 
-    /// Takes from their tokens the top-level directories that are or contain a home or a team folder. It
-    /// relies on the recorded paths, which have just been resolved.
+    /// Removes the marks that have lost their effect, so that a token does not get its bucket back, with a
+    /// person's files and snapshots, when that person is removed.
     fn unmark_buckets_with_folders(&mut self) -> Result<(), Failure> {
-        let people = self.people();
-        let homes = people.users.values().map(|user| &user.home.directory);
-        let teams = people
-            .groups
-            .values()
-            .filter_map(|group| group.directory.as_ref());
-        let existing = homes
-            .chain(teams)
-            .filter(|folder| folder.anchor.inode().is_some());
         let mut removals = Vec::new();
-        for top in BTreeSet::from_iter(existing.filter_map(|folder| folder.path.first())) {
+        for top in &self.buckets_with_folders()? {
             let bucket = self.lookup(InodeNumber::ROOT, top)?.inode;
             for name in self.xattr_names(bucket)? {
                 if name.as_bytes().starts_with(MARK_PREFIX.as_bytes()) {

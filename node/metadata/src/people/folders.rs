@@ -3,6 +3,8 @@
 //! Invariant: from [`level::FOLDERS`] on, a recorded path only speeds up the search and names a directory
 //! that is gone. Below that level, it decides.
 
+use std::collections::BTreeSet;
+
 use quorumfs_proto::folder::{Folder, FolderKind};
 use quorumfs_proto::{FileKind, InodeNumber, Name, Timestamp, level, permissions};
 
@@ -193,6 +195,24 @@ impl View {
             folders,
             since: self.account_created(user)?,
         }))
+    }
+
+    /// Returns the top-level directories that are or contain a home or a team folder. No token has those as
+    /// its own, whatever their marks say. Below [`level::FOLDERS`] there are none, as on nodes of 0.6.0.
+    pub fn buckets_with_folders(&self) -> Result<BTreeSet<Name>, StorageFault> {
+        let mut buckets = BTreeSet::new();
+        if self.feature_level() < level::FOLDERS {
+            return Ok(buckets);
+        }
+        let people = &self.summary.people;
+        let homes = people.users.values().map(|user| &user.home.directory);
+        let teams = (people.groups.values()).filter_map(|group| group.directory.as_ref());
+        for folder in homes.chain(teams) {
+            if let Some(found) = self.locate_folder(folder)? {
+                buckets.extend(found.path.into_iter().next());
+            }
+        }
+        Ok(buckets)
     }
 
     /// Returns a home or a team folder that contains `path` or lies in it, other than that of `except`. Only

@@ -194,6 +194,24 @@ fn upgrade_takes_buckets_with_folders_from_their_tokens() {
 }
 
 #[test]
+fn buckets_with_folders_follow_the_folders() {
+    let mut node = staffed(level::FOLDERS, &[("hr", "hr/docs"), ("lost", "sales/lost")]);
+    let buckets = |node: &Node| Vec::from_iter(node.view().buckets_with_folders().unwrap());
+    assert_eq!(buckets(&node), [name("anna"), name("hr")]);
+    let sales = node.view().lookup(ROOT, &name("sales")).unwrap().inode;
+    node.operate(Operation::Rename {
+        from_parent: Target::Inode(ROOT),
+        from_name: name("anna"),
+        to_parent: Target::Inode(sales),
+        to_name: name("anna"),
+        mode: RenameMode::NoReplace,
+        held: OpenBySender::Yes,
+    })
+    .unwrap();
+    assert_eq!(buckets(&node), [name("hr"), name("sales")]);
+}
+
+#[test]
 fn restore_revives_only_deleted_folders_at_free_copies() {
     let mut node = staffed(level::FOLDERS, &[("hr", "hr/docs"), ("sales", "sales/docs")]);
     let inode = |node: &Node, text| node.view().resolve(ROOT, &path(text)).unwrap().inode;

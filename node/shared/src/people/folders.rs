@@ -3,8 +3,10 @@
 //! Invariant: no directory becomes a home or a team folder while it overlaps with another, or lies in a
 //! token's own bucket. A mount and such a token reach all of their trees.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorumfs_api::errors::{ApiError, ErrorCode};
 use quorumfs_api::path::{display, joined};
 use quorumfs_metadata::people::{
@@ -14,9 +16,30 @@ use quorumfs_metadata::{Failure, TokenId, View};
 use quorumfs_proto::folder::MARK_PREFIX;
 use quorumfs_proto::permissions::Owner;
 use quorumfs_proto::{InodeNumber, Name};
+use tokio::time::Instant;
 
 use super::rules;
 use crate::token_text::parse_token_id;
+
+/// Finding all folders costs a few reads for each, which is too much for every request.
+const BUCKETS_AGE_MAX: Duration = Duration::from_millis(250);
+
+/// Caches [`View::buckets_with_folders`], with the epoch of the users and the time at which it was read.
+#[derive(Default)]
+pub struct BucketsWithFolders(Mutex<Option<(u64, Instant, BTreeSet<Name>)>>);
+
+impl BucketsWithFolders {
+    /// Whether the top-level directory `name` is one of them, or `None` if the metadata is unreadable.
+    pub fn contains(&self, view: &View, name: &Name) -> Option<bool> {
+        let epoch = view.people().epoch;
+        let mut known = self.0.lock();
+        known.take_if(|(then, read, _)| *then != epoch || read.elapsed() > BUCKETS_AGE_MAX);
+        if known.is_none() {
+            *known = Some((epoch, Instant::now(), view.buckets_with_folders().ok()?));
+        }
+        known.as_ref().map(|(_, _, buckets)| buckets.contains(name))
+    }
+}
 
 /// Returns the error for a storage fault.
 pub fn unreadable(fault: impl std::fmt::Display) -> ApiError {

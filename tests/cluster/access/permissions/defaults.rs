@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quorumfs_tests::environment::binary;
+use quorumfs_tests::environment::{HANG, binary, wait_for};
 use quorumfs_tests::mount::MountOptions;
 use quorumfs_tests::{Cluster, Sandbox, shell};
 use serde_json::{Value, json};
@@ -47,6 +47,12 @@ fn plain_token_reaches_only_its_own_directories() {
     quorumfs(&cluster, &format!("token grant {} other", app.id));
     app.get("/download/other/file").expect(&[200]);
     assert!(quorumfs(&cluster, "token list").contains("(own)"));
+
+    run("quorumfs user add anna; echo private >home/anna/file; mv home/anna photos/; sync .");
+    wait_for("the token has lost the bucket with the home", HANG, || {
+        app.get("/download/photos/anna/file").status == 403
+    });
+    app.get("/download/notes/a/b").expect(&[200]);
 }
 
 #[test]

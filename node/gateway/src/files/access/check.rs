@@ -175,6 +175,13 @@ impl Access {
                      add one with `quorumfs token grant {token:016x} DIRECTORY`"
                 )));
             }
+            // A restore can bring a mark back, and a rename can put a folder below one.
+            if (self.caller.service.node.contains_folder)(name) != Some(false) {
+                return Err(CallError::Denied(format!(
+                    "'{name}' contains a home or a team folder, so it cannot be the token's own; an administrator \
+                     can move that folder out, or create a token with `--directory`"
+                )));
+            }
             self.seen.lock().own.insert(found.inode);
         }
         if let Some(snapshot) = found.inode.snapshot().filter(|_| !found.inode.is_list()) {
