@@ -61,6 +61,18 @@ pub struct ReplacedFile {
     pub path: String,
 }
 
+/// Files whose WebDAV locks a restore overrides.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct OverriddenFiles {
+    /// The path of the copy in the cluster. Locks above it stay.
+    pub path: String,
+    /// The paths of the files that the restore is about to replace or remove.
+    pub files: Vec<String>,
+    /// Whether to only list the locks.
+    pub dry_run: bool,
+}
+
 /// A deleted directory that a restore has created again.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

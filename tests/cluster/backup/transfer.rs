@@ -461,14 +461,18 @@ fn user_repeats_restore_of_read_only_directory() {
 }
 
 #[test]
-fn webdav_lock_protects_only_its_file() {
+fn restore_ends_only_the_webdav_locks_in_its_way() {
     on_mount(
         "backup-restore-webdav",
         r#"echo old >$m/draft; echo old >$m/other; set_up vault; quorumfs backup run vault; echo new >$m/other; sync $m
         curl -sf -X LOCK -d '<lockinfo xmlns="DAV:"><lockscope><exclusive/></lockscope><locktype><write/></locktype></lockinfo>' \
             ${QUORUMFS_NODE%%,*}/dav/draft
         quorumfs backup restore vault --overwrite; grep old $m/other
-        echo new >$m/draft; fails "WebDAV client has '/draft' locked" quorumfs backup restore vault --overwrite; grep new $m/draft"#,
+        save() { curl -s -o /dev/null -w '%{http_code}' -X PUT -d saved ${QUORUMFS_NODE%%,*}/dav/draft; }
+        echo new >$m/draft; sync $m; quorumfs backup restore vault --overwrite --dry-run >said 2>&1
+        grep 'would end the WebDAV lock of an anonymous client on /draft' said; test $(save) = 423
+        quorumfs backup restore vault --overwrite 2>said; grep old $m/draft
+        grep 'ended the WebDAV lock of an anonymous client on /draft' said; test $(save) -lt 300"#,
     );
 }
 

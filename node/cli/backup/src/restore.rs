@@ -194,6 +194,9 @@ pub fn restore_into_cluster(
     let mut settings = Settings::plan(&cluster, &plan, &attempt)?;
     require_feasible(&plan)?;
     if options.mode != Mode::Write {
+        if options.mode == Mode::Show {
+            users::override_locks(&plan, true)?;
+        }
         return Ok(settings.added_to(plan.summary()));
     }
     let snapshot = if plan.changes_anything() {
@@ -201,6 +204,7 @@ pub fn restore_into_cluster(
     } else {
         None
     };
+    users::override_locks(&plan, false)?;
     attempt.begin_writing();
     let mut writer = Writer::new(&mut plan);
     writer.write_entries()?;

@@ -40,6 +40,7 @@ pub(super) fn routes() -> Routes<Arc<Service>> {
             restoring::check_replaced_files,
             limit,
         )
+        .serve_up_to(endpoints::OverrideLocks::ROUTE, restoring::override_locks, limit)
         .serve(
             endpoints::ReviveMountTokens::ROUTE,
             restoring::revive_mount_tokens,

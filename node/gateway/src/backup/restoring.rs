@@ -3,20 +3,18 @@
 use axum::Json;
 use axum::http::StatusCode;
 use percent_encoding::percent_decode_str;
-use quorumfs_api::restores::{ReplacedFiles, RestoredDirectory};
+use quorumfs_api::restores::{OverriddenFiles, ReplacedFiles, RestoredDirectory};
+use quorumfs_api::snapshots::EndedLock;
 use quorumfs_api::transfer::PresentSettings;
-use quorumfs_proto::path_lock::PathUse;
 use quorumfs_proto::query::FILES_ASKED_MAX;
 use quorumfs_proto::{InodeNumber, Operation};
-use quorumfs_text::printable;
 
 use super::settings::{facts_of, settings_of};
-use crate::dav::{lock_holder, locks_around};
-use crate::files::access::{Access, Caller};
-use crate::files::conditional::unlocked;
+use crate::files::access::Caller;
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body};
 use crate::files::path::decode_names;
+use crate::snapshots::restore::locks::Overridden;
 
 /// Serves `GetPresentSettings`.
 pub(crate) async fn present_settings(caller: Caller) -> Result<Json<PresentSettings>, ApiError> {
@@ -36,33 +34,32 @@ pub(crate) async fn check_replaced_files(caller: Caller, body: ReceivedBody) -> 
         return Err(ErrorCode::InvalidParameter.because(format!("specify at most {FILES_ASKED_MAX} files")));
     }
     let access = caller.access().await?;
-    // Each test takes a commit, so the files are tested one by one only if there is a lock at all.
-    let has_locks = is_locked(&access, &request.path).await?;
-    let mut files = Vec::new();
-    for file in request.files {
-        let path = percent_decode_str(&file.path).decode_utf8_lossy().into_owned();
-        if has_locks && is_locked(&access, &file.path).await? {
-            let locks = locks_around(&access, &decode_names(&file.path)?).await?;
-            let holder = locks.first().map(|locked| lock_holder(&access, &locked.lock));
-            let holder = holder.map_or_default(|holder| format!(" for {}", printable(&holder)));
-            let path = printable(&path);
-            return Err(ErrorCode::FileInUse
-                .because(format!("a WebDAV client has '/{path}' locked{holder}, so nothing was restored"))
-                .hint("close the file there, or wait up to an hour for its lock to expire, and repeat the restore"));
-        }
-        files.push((InodeNumber(file.inode), path));
-    }
+    let files = Vec::from_iter(request.files.iter().map(|file| {
+        let path = percent_decode_str(&file.path).decode_utf8_lossy();
+        (InodeNumber(file.inode), path.into_owned())
+    }));
     access.require_unused(&files).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Whether a WebDAV lock forbids the replacement of the percent-encoded `path`.
-async fn is_locked(access: &Access, path: &str) -> Result<bool, ApiError> {
-    let condition = unlocked(decode_names(path)?, PathUse::Replaces);
-    match access.apply(vec![condition]).await.map_err(ApiError::from) {
-        Err(error) if error.code == ErrorCode::Locked => Ok(true),
-        applied => applied.map(|_| false),
+/// Serves `OverrideLocks`.
+pub(crate) async fn override_locks(
+    caller: Caller,
+    body: ReceivedBody,
+) -> Result<Json<Vec<EndedLock>>, ApiError> {
+    let example = r#"{"path": "app", "files": ["app/db"], "dry_run": false}"#;
+    let request: OverriddenFiles = json_body(body, example)?;
+    let to = decode_names(&request.path)?;
+    let mut files = Vec::new();
+    for file in &request.files {
+        files.push(decode_names(file)?);
     }
+    let access = caller.access().await?;
+    let overridden = Overridden::on(&access, &to, &files).await?;
+    if !request.dry_run {
+        overridden.end(&access).await?;
+    }
+    Ok(Json(overridden.describe(&access)))
 }
 
 /// Serves `ReviveMountTokens`.

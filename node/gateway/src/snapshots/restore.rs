@@ -1,7 +1,7 @@
 //! `POST /restore/{path}`: selects the version and destination. `rebuild` does the work, which continues if
 //! the client disconnects.
 
-mod locks;
+pub(crate) mod locks;
 mod protection;
 mod rebuild;
 mod spared;

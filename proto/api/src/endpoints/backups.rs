@@ -9,8 +9,8 @@ use crate::backups::{
     BackupAuthority, BackupBegin, BackupContact, BackupFinish, BackupJobRequest, BackupJobView, NewBackupJob,
 };
 use crate::people::SavedPeople;
-use crate::restores::{ReplacedFiles, RestoreUpdate, RestoredDirectory, UnfinishedRestore};
-use crate::snapshots::{RestoredMetadata, SavedMetadata};
+use crate::restores::{OverriddenFiles, ReplacedFiles, RestoreUpdate, RestoredDirectory, UnfinishedRestore};
+use crate::snapshots::{EndedLock, RestoredMetadata, SavedMetadata};
 use crate::transfer::PresentSettings;
 
 endpoints! {
@@ -90,9 +90,18 @@ endpoints! {
         statuses: [
             204 => "No mount writes or locks them",
             INVALID_REQUEST,
-            409 => "A mount or a WebDAV client uses one of them, or a mount does not respond",
+            409 => "A mount uses one of them, or does not respond",
             NO_QUORUM,
         ],
+    }
+
+    /// Ends the WebDAV locks on the files that a restore is about to replace or remove.
+    OverrideLocks<'a> {
+        route: Post "/restores/overridden-locks",
+        requires: Cluster(Admin),
+        body: &'a OverriddenFiles,
+        response: Vec<EndedLock>,
+        statuses: [200 => "The locks", INVALID_REQUEST, NO_QUORUM],
     }
 
     /// Gives the tokens, the user or the team of a deleted directory its restored copy. Does nothing if it

@@ -1,17 +1,19 @@
 //! Refuses a restore that would replace or remove a file that is locked or open for writing. Its application
-//! would go on writing to a file without a name, and lose what it confirms.
+//! would go on writing to a file without a name, and lose what it confirms. A WebDAV lock is ended
+//! instead, because it can outlive its client by an hour.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
 
 use anyhow::bail;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
-use quorumfs_api::endpoints::CheckReplacedFiles;
+use quorumfs_api::endpoints::{CheckReplacedFiles, OverrideLocks};
 use quorumfs_api::errors::ErrorCode;
-use quorumfs_api::restores::{ReplacedFile, ReplacedFiles};
-use quorumfs_api_client::{encoded, has_error_code};
-use quorumfs_local::output::printable;
+use quorumfs_api::restores::{OverriddenFiles, ReplacedFile, ReplacedFiles};
+use quorumfs_api_client::{encoded, has_error_code, unless};
+use quorumfs_local::output::{printable, say_aside};
 use quorumfs_local::tree::Entry;
 use quorumfs_proto::query::FILES_ASKED_MAX;
 use quorumfs_runtime::processes;
@@ -38,6 +40,41 @@ pub fn is_in_use(error: &anyhow::Error) -> bool {
 }
 
 pub(super) fn require_none(plan: &Plan) -> anyhow::Result<()> {
+    for_replaced_files(plan, |files| require_unused(plan.target, files))
+}
+
+/// Names the WebDAV locks on the files that `plan` replaces or removes, and ends them unless it is a
+/// `dry_run`.
+pub(super) fn override_locks(plan: &Plan, dry_run: bool) -> anyhow::Result<()> {
+    let Storage::Cluster(state) = &plan.target.storage else {
+        return Ok(());
+    };
+    let verb = if dry_run { "would end" } else { "ended" };
+    let mut named = BTreeSet::new();
+    for_replaced_files(plan, |files| {
+        let body = OverriddenFiles {
+            path: encoded(&plan.target.to),
+            files: files.iter().map(|(path, _)| encoded(path)).collect(),
+            dry_run,
+        };
+        // A node of 0.6.0 has refused the restore if there is a lock.
+        let locks = state.cluster.node.call(OverrideLocks { body: &body });
+        for lock in unless(ErrorCode::NoSuchEndpoint, locks)?.unwrap_or_default() {
+            let (holder, path) = (printable(&lock.holder), printable(&lock.path));
+            let line = format!("{verb} the WebDAV lock of {holder} on /{path}");
+            if named.insert(line.clone()) {
+                say_aside!("{line}");
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Passes the files that `plan` replaces or removes to `visit`, as many at a time as fit a request.
+fn for_replaced_files(
+    plan: &Plan,
+    mut visit: impl FnMut(&[Found]) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let target = plan.target;
     let replaced = plan.items().filter(|item| item.state == Planned(Replace));
     let replaced = replaced.map(|item| anyhow::Ok(target.path_of(&plan.source.record(item.offset)?.path)));
@@ -60,18 +97,15 @@ pub(super) fn require_none(plan: &Plan) -> anyhow::Result<()> {
                 files.push((path, found));
             }
             if files.len() == FILES_ASKED_MAX || path_bytes > PATH_BYTES_MAX {
-                require_unused(target, &std::mem::take(&mut files))?;
+                visit(&std::mem::take(&mut files))?;
                 path_bytes = 0;
             }
         }
     }
-    require_unused(target, &files)
+    if files.is_empty() { Ok(()) } else { visit(&files) }
 }
 
 fn require_unused(target: &Target, files: &[Found]) -> anyhow::Result<()> {
-    if files.is_empty() {
-        return Ok(());
-    }
     if let Storage::Cluster(state) = &target.storage {
         let files = files.iter().map(|(path, found)| ReplacedFile {
             inode: found.ino(),

@@ -27,7 +27,7 @@ pub(super) async fn require_none(access: &Access, to: &[Name]) -> Result<(), Api
 
 /// The locks that an administrator's restore overrides.
 #[derive(Default)]
-pub(super) struct Overridden(Vec<LockedPath>);
+pub(crate) struct Overridden(Vec<LockedPath>);
 
 impl Overridden {
     /// Finds the locks at and below `to`, except on the files that are the same below `source`.
@@ -47,8 +47,22 @@ impl Overridden {
         Ok(Overridden(locks))
     }
 
+    /// Finds the locks at and below `to` that cover one of `files`.
+    pub(crate) async fn on(
+        access: &Access,
+        to: &[Name],
+        files: &[Vec<Name>],
+    ) -> Result<Overridden, ApiError> {
+        let mut locks = locks_around(access, to).await?;
+        locks.retain(|LockedPath { path, lock }| {
+            let covers = |file: &Vec<Name>| file == path || (lock.covers_below && file.starts_with(path));
+            path.starts_with(to) && files.iter().any(covers)
+        });
+        Ok(Overridden(locks))
+    }
+
     /// Ends the locks, so that their holders cannot save over the restored files with them.
-    pub(super) async fn end(&self, access: &Access) -> Result<(), ApiError> {
+    pub(crate) async fn end(&self, access: &Access) -> Result<(), ApiError> {
         for LockedPath { path, lock } in &self.0 {
             let release = Operation::LockPath {
                 path: path.clone(),
@@ -59,7 +73,7 @@ impl Overridden {
         Ok(())
     }
 
-    pub(super) fn describe(&self, access: &Access) -> Vec<EndedLock> {
+    pub(crate) fn describe(&self, access: &Access) -> Vec<EndedLock> {
         Vec::from_iter(self.0.iter().map(|locked| EndedLock {
             path: display_names(&locked.path),
             holder: lock_holder(access, &locked.lock),
