@@ -24,6 +24,7 @@ pub struct TokenFile {
     /// `None` for a pipe.
     path: Option<PathBuf>,
     contents: Contents,
+    is_shared: bool,
 }
 
 impl std::fmt::Debug for TokenFile {
@@ -44,12 +45,18 @@ impl TokenFile {
         Ok(TokenFile {
             contents: MountString::read_with(path, Contents::decode)?,
             path: path.canonicalize().ok().filter(|path| path.is_file()),
+            is_shared: false,
         })
     }
 
     /// Whether it has an invitation whose token cannot be saved for a later mount.
     pub fn works_once(&self) -> bool {
         self.path.is_none() && matches!(self.contents, Contents::Invited { .. })
+    }
+
+    /// Whether [`TokenFile::complete`] has just redeemed an invitation to a team's folder.
+    pub fn is_shared(&self) -> bool {
+        self.is_shared
     }
 
     /// Whether `string` has resulted from `invitation`.
@@ -82,6 +89,7 @@ impl TokenFile {
         }
         let digest = Sha256::of(secret.as_bytes()).0.to_vec();
         let reply = enrollment::redeem(&invitation, Key::TokenDigest(digest.into())).await?;
+        self.is_shared = reply.is_shared;
         let string = MountString {
             addresses: reply.grpc_addresses,
             authority: Some(reply.authority),

@@ -16,6 +16,7 @@ use quorumfs_api::errors::ErrorCode;
 use quorumfs_metadata::TokenId;
 use quorumfs_metadata::identities::{Credentials, Identities};
 use quorumfs_metadata::machines::CredentialId;
+use quorumfs_metadata::people::Holding;
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::connections::ClientAddress;
 use quorumfs_node_shared::sightings;
@@ -140,7 +141,11 @@ impl Enrollment for EnrollmentService {
                     held.extend(folders.map(|folder| CredentialId::Token(TokenId(folder.token_id))));
                     reply.user_mounts = Some(plan.mounts);
                 }
-                None => held.push(CredentialId::Token(id)),
+                None => {
+                    let people = context.view().people();
+                    reply.is_shared = matches!(people.holder(id), Some((_, _, Holding::Mount(Some(_)))));
+                    held.push(CredentialId::Token(id));
+                }
             }
         }
         if let Some(machine) = machine_of(&request) {

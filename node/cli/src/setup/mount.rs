@@ -30,6 +30,9 @@ const OPTIONS: &str = "_netdev,nofail,x-systemd.after=quorumfs-node.service,moun
 /// Maximum time that the command waits for the cluster. The mount itself would wait forever.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(80);
 
+/// Laptops often share a local user ID, so a team's `.Trash-ID` would belong to whoever used it first.
+pub const NO_TRASH: &str = "x-gvfs-notrash";
+
 /// Mounts at `directory`, now and at each boot. A new line of fstab gets the mount options `flags`. Returns
 /// its absolute path.
 pub fn set_up(invitation: &Pasted, directory: &str, flags: &[&str]) -> anyhow::Result<String> {
@@ -57,7 +60,7 @@ pub fn set_up_locked(invitation: &Pasted, directory: &str, flags: &[&str]) -> an
     let file = token_file(directory);
     let old_token = system::read(&file)?;
     let old_fstab = system::read(FSTAB)?;
-    let fstab = with_entry(&old_fstab, directory, &file, flags)?;
+    let mut fstab = with_entry(&old_fstab, directory, &file, flags)?;
     let finish = || {
         updatedb::exclude_mounts();
         if let Pasted::Short(short) = invitation {
@@ -85,6 +88,11 @@ pub fn set_up_locked(invitation: &Pasted, directory: &str, flags: &[&str]) -> an
         ),
     }
     let token = mount_string(invitation)?.encode() + "\n";
+    if matches!(invitation, Pasted::Short(short) if Record::of(short).is_shared())
+        && !flags.contains(&NO_TRASH)
+    {
+        fstab = with_entry(&old_fstab, directory, &file, &[flags, &[NO_TRASH]].concat())?;
+    }
     let created = Vec::from_iter(path.ancestors().take_while(|directory| !directory.exists()));
     let attempt = || {
         if !created.is_empty() {

@@ -61,7 +61,22 @@ impl Record<'_> {
         if !self.path.exists() {
             self.write(&self.invitation.encode())?;
         }
-        block_on(TokenFile::read(&self.path)?.complete(&[]))
+        let mut file = TokenFile::read(&self.path)?;
+        let string = block_on(file.complete(&[]))?;
+        if file.is_shared() {
+            system::write(&self.shared_mark(), "shared\n", 0o600, 0)?;
+        }
+        Ok(string)
+    }
+
+    /// Whether [`Record::redeem_mount`] has found the mount to be in a team's folder.
+    pub fn is_shared(&self) -> bool {
+        self.shared_mark().exists()
+    }
+
+    /// A token file cannot hold that fact, and a repetition does not ask the cluster again.
+    fn shared_mark(&self) -> PathBuf {
+        self.path.with_extension("shared")
     }
 
     /// Returns the HTTP addresses of the members, and the worker's own token with the CAs.
@@ -114,6 +129,7 @@ impl Record<'_> {
 
     /// Removes the record of a mount or worker whose token is installed.
     pub fn remove(&self) -> anyhow::Result<()> {
+        system::remove(&self.shared_mark())?;
         system::remove(&self.path)
     }
 

@@ -81,6 +81,21 @@ fn laptop_has_the_folders_of_its_last_invitation() {
         "cd /mnt/files/acme; grep brief brief; fails Read-only touch new",
     );
 
+    for (directory, count) in [("teams/minutes", 1), ("home/ben", 0)] {
+        let invitation = run(
+            a,
+            &format!("quorumfs invite one-{count} --user ben --directory {directory} 2>/dev/null"),
+        );
+        fs::write(finder.home().join("invitation"), invitation).unwrap();
+        run(
+            finder,
+            &format!(
+                "quorumfs join /mnt/one-{count} <invitation
+                test $(grep /mnt/one-{count} /etc/fstab | grep -c x-gvfs-notrash) = {count}"
+            ),
+        );
+    }
+
     // One line and one revocation cover all folders.
     run(
         a,

@@ -19,11 +19,8 @@ use quorumfs_runtime::mount_string::MountString;
 use quorumfs_runtime::tls::fingerprints_in;
 
 use crate::commands::{doctor, leave};
-use crate::setup::mount;
+use crate::setup::mount::{self, NO_TRASH};
 use crate::setup::redeem::Record;
-
-/// Laptops often share a local user ID, so a team's `.Trash-ID` would belong to whoever used it first.
-const NO_TRASH: &str = "x-gvfs-notrash";
 
 /// A mount that an earlier `join` has set up directly below the directory.
 struct Installed {
