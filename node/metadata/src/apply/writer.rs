@@ -6,6 +6,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{InodeNumber, SessionId, Timestamp};
 
 use crate::backups::state::BackupState;
@@ -19,6 +20,7 @@ use crate::sessions::state::SessionState;
 use crate::snapshots::state::SnapshotCatalog;
 use crate::store::overlay::Cell;
 use crate::tables::{ExtentRecord, Meta, Position, Record as _, RowKey, Rows, Table};
+use crate::tokens::TokenId;
 use crate::tokens::linked_directories::LinkedDirectories;
 use crate::tokens::scope_index::ScopeIndex;
 use crate::unlinked::state::UnlinkedState;
@@ -190,6 +192,15 @@ impl RowWriter {
 
     pub(crate) fn people_mut(&mut self) -> &mut Arc<crate::people::People> {
         &mut self.view.summary.people
+    }
+
+    /// Keeps the index of [`crate::tokens::owners`] up to date.
+    pub(crate) fn set_token_owner(&mut self, id: TokenId, owner: Option<Owner>) {
+        let owners = &mut self.view.summary.token_owners;
+        match owner {
+            Some(owner) => owners.insert(id, owner),
+            None => owners.remove(&id),
+        };
     }
 
     pub(crate) fn links_mut(&mut self) -> &mut LinkedDirectories {

@@ -63,11 +63,16 @@ impl View {
         Ok(self.get::<LastUses>(&token)?)
     }
 
-    /// Returns the user and group IDs below `end` that own an inode, or that an ACL names. It reads all
-    /// inodes.
+    /// Returns the user and group IDs below `end` that own an inode, or that an ACL or a token names. It
+    /// reads all inodes. IDs of users may be missing.
     pub fn ids_in_use(&self, end: u32) -> Result<BTreeSet<u32>, Failure> {
         let mut ids = BTreeSet::new();
         let mut add = |id| ids.extend((id < end).then_some(id));
+        let of_mounts = (self.mount_tokens().into_iter()).filter_map(|(_, token)| token.scope.owner);
+        for owner in of_mounts.chain(self.summary.token_owners.values().copied()) {
+            add(owner.uid);
+            add(owner.gid);
+        }
         for row in self.layers.scan::<Inodes>(KeyRange::ALL)? {
             let attributes = row?.1.attributes;
             add(attributes.uid);

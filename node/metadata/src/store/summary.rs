@@ -5,8 +5,10 @@
 
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use quorumfs_proto::Timestamp;
 use quorumfs_proto::layout::LayoutTable;
+use quorumfs_proto::scope::Owner;
 
 use super::overlay::Layers;
 use crate::backups::state::BackupState;
@@ -21,7 +23,9 @@ use crate::quotas::state::QuotaState;
 use crate::sessions::state::SessionState;
 use crate::snapshots::state::SnapshotCatalog;
 use crate::tables::{FORMAT, Format, LayoutRow, Meta, MetaRecord, Position, Replicas, ReservedBytes};
+use crate::tokens::TokenId;
 use crate::tokens::linked_directories::LinkedDirectories;
+use crate::tokens::owners::load_owners;
 use crate::tokens::scope_index::ScopeIndex;
 use crate::unlinked::state::UnlinkedState;
 
@@ -63,6 +67,7 @@ pub(crate) struct Summary {
     pub(crate) scopes: Arc<ScopeIndex>,
     pub(crate) sessions: SessionState,
     pub(crate) snapshots: SnapshotCatalog,
+    pub(crate) token_owners: OrdMap<TokenId, Owner>,
     pub(crate) unlinked: UnlinkedState,
 }
 
@@ -91,6 +96,7 @@ impl Summary {
             quotas: QuotaState::load(layers)?,
             scopes: Arc::new(ScopeIndex::load(layers)?),
             snapshots: SnapshotCatalog::load(layers)?,
+            token_owners: load_owners(layers)?,
             unlinked: UnlinkedState::load(layers, sessions.living())?,
             sessions,
         })

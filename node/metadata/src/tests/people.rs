@@ -212,6 +212,31 @@ fn buckets_with_folders_follow_the_folders() {
 }
 
 #[test]
+fn ids_of_a_token_are_in_use_until_it_ends() {
+    for level in [level::OLDEST, level::FOLDERS] {
+        let mut node = Node::with_sessions(1);
+        node.apply(LogBody::RaiseFeatureLevel { level });
+        let credential = Credential::new(Sha256([2; 32]), "app".to_string(), TokenScope::Write);
+        let creation = LogBody::SetTokenWithOwner {
+            id: TOKEN,
+            token: (&credential).into(),
+            owner: Owner { uid: 5000, gid: 5001 },
+        };
+        assert_eq!(node.apply(creation).result, ApplyResult::Done);
+        let used = |node: &Node| node.view().ids_in_use(6000).unwrap().range(5000..).count();
+        assert_eq!(used(&node), 2);
+        let view = node.view();
+        let loaded = crate::tokens::owners::load_owners(&view.layers).unwrap();
+        assert_eq!(loaded, view.summary.token_owners);
+        node.apply(LogBody::SetToken {
+            id: TOKEN,
+            token: None,
+        });
+        assert_eq!(used(&node), 0);
+    }
+}
+
+#[test]
 fn restore_revives_only_deleted_folders_at_free_copies() {
     let mut node = staffed(level::FOLDERS, &[("hr", "hr/docs"), ("sales", "sales/docs")]);
     let inode = |node: &Node, text| node.view().resolve(ROOT, &path(text)).unwrap().inode;

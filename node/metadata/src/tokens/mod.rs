@@ -11,6 +11,7 @@ pub(crate) mod links;
 pub(crate) mod logins;
 mod membership;
 pub(crate) mod old_rows;
+pub(crate) mod owners;
 mod queries;
 pub(crate) mod scope_index;
 pub(crate) mod scopes;

@@ -2,7 +2,6 @@
 
 use quorumfs_metadata::View;
 use quorumfs_node_gateway::files::error::ApiError;
-use quorumfs_node_shared::people::folders::unreadable;
 use quorumfs_node_shared::people::rules;
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -20,10 +19,7 @@ pub(super) async fn id_or_new(view: View, given: Option<u32>) -> Result<u32, Api
         return Ok(id);
     }
     blocking(move || {
-        let mut in_use = view.ids_in_use(rules::CHOSEN_IDS.end).map_err(refusal)?;
-        let tokens = view.impersonal_credentials().map_err(unreadable)?;
-        let owners = tokens.into_iter().filter_map(|(_, token)| token.owner);
-        in_use.extend(owners.flat_map(|owner| [owner.uid, owner.gid]));
+        let in_use = view.ids_in_use(rules::CHOSEN_IDS.end).map_err(refusal)?;
         rules::choose_id(&view.people(), &in_use)
     })
     .await?

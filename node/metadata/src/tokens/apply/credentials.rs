@@ -139,6 +139,8 @@ impl RowWriter {
     fn put_credential(&mut self, id: TokenId, credential: Credential) -> Result<(), StorageFault> {
         if let Some(token) = credential.mount_token() {
             self.scopes_mut().tokens.insert(id, token);
+        } else {
+            self.set_token_owner(id, credential.owner.filter(|_| credential.user.is_none()));
         }
         if self.summary.feature_level < level::CREDENTIALS {
             return self.put_old_rows(id, &credential);
@@ -179,6 +181,7 @@ impl RowWriter {
     /// Removes an API token with its links.
     pub(crate) fn remove_token(&mut self, id: TokenId) -> Result<(), StorageFault> {
         self.remove::<Tokens>(&id);
+        self.set_token_owner(id, None);
         self.remove_side_rows(id)?;
         for key in self.collect_keys::<Links>(Links::of(id), LINKS_MAX)? {
             self.remove_link(key)?;
