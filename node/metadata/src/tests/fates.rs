@@ -121,7 +121,7 @@ fn last_acl_counts() {
         let mut office = Office::new();
         office.set_acl(7);
         office.node.snapshot("then");
-        let last = Some(office.set_acl(8)).filter(|_| !is_removed);
+        let last = (!is_removed).then_some(office.set_acl(8));
         if is_removed {
             office.run(Operation::RemoveXattr {
                 inode: Target::Inode(office.file),

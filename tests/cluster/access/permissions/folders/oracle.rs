@@ -155,7 +155,7 @@ impl Oracle {
         for moved in self.now.tree(id) {
             let entry = &mut self.now.entries[moved];
             entry.owners.insert(person);
-            entry.owner = Some(person).filter(|_| is_at_home || entry.owner == Some(person));
+            entry.owner = (is_at_home || entry.owner == Some(person)).then_some(person);
             let inside = self
                 .links
                 .iter_mut()
