@@ -26,7 +26,7 @@ use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, FsError, InodeNumber, N
 
 use super::resource::{Resource, destination};
 use super::syntax::headers::{Depth, overwrite};
-use super::unfinished::Mark;
+use super::unfinished::{Mark, is_unfinished};
 use super::{Call, bad_header};
 use crate::files::access::{
     ATTEMPTS_MAX, Access, OpenFile, Unlinked, Xattrs, changed_each_time, fs_result, if_present, is_outdated,
@@ -351,6 +351,13 @@ impl Running {
                 before.push(from.unchanged(Version::Any));
             }
             before.extend(requirements_of_destination(&guard, &into)?);
+            if self.originals.is_some() {
+                // This copy lacks the originals that the other request has removed meanwhile.
+                if is_unfinished(&call.access, &paths.from, &paths.to).await? {
+                    return Err(moved_meanwhile(&paths));
+                }
+                before.push(into.unchanged(Version::Any));
+            }
             // Linking a file replaces anything but a directory by itself.
             if replaced
                 .is_some_and(|found| found.kind == FileKind::Directory || source.kind != FileKind::File)
@@ -668,6 +675,14 @@ fn has_acl(xattrs: &Xattrs, kind: AclKind) -> bool {
 fn removed_meanwhile(what: &str) -> ApiError {
     let message = format!("{what} was removed or replaced while it was being copied; no copy was created");
     ErrorCode::RemovedMeanwhile.because(message)
+}
+
+/// Creates the 409 for a move that another request for the same move has overtaken.
+fn moved_meanwhile(paths: &SourceAndDestination) -> ApiError {
+    let [from, to] = [&paths.from, &paths.to].map(|resource| display_names(&resource.names));
+    ErrorCode::ChangedMeanwhile
+        .because(format!("another request is already moving '/{from}' to '/{to}'"))
+        .hint("repeat the move if the original does not disappear")
 }
 
 /// Returns the lock conditions for the destination. HTTP preconditions apply only to the source.

@@ -8,6 +8,7 @@
 //! - Nobody moves an entry into another folder who may not read it, because it would become readable there.
 //! - An original is removed only after its copy has a name, and only in the version that was copied.
 //! - A move that was interrupted after its tree got the new name is completed by repeating it.
+//! - A move never replaces the copy that another request for the same move has made.
 
 use axum::http::HeaderMap;
 use quorumfs_proto::command::{OpenBySender, RenameMode, Target};
@@ -23,7 +24,7 @@ use super::resource::Resource;
 use super::syntax::headers::Depth;
 use super::unfinished::{Mark, awaited_home, is_unfinished};
 use crate::files::access::{
-    ATTEMPTS_MAX, Access, Caller, changed_each_time, fs_result, if_visible, is_outdated,
+    ATTEMPTS_MAX, Access, Caller, changed_each_time, fs_result, if_present, if_visible, is_outdated,
 };
 use crate::files::conditional::{Entry, Guard, Version};
 use crate::files::error::{ApiError, ErrorCode};
@@ -61,14 +62,23 @@ impl Removal {
         let tree = from
             .found
             .as_ref()
-            .filter(|found| found.kind == FileKind::Directory);
-        let mark = tree.map(|tree| Mark::of_move(tree.inode, &to));
+            .filter(|found| found.kind == FileKind::Directory)
+            .map(|found| found.inode);
+        let mark = tree.map(|tree| Mark::of_move(tree, &to));
         let hint = format!(
             "'/{}' is a complete copy; repeat the move, or compare what is left of the original with the \
              copy, and then delete that",
             display_names(&to)
         );
-        let removed = originals.remove(&access, from, &unlocked).await;
+        let mut removed = originals.remove(&access, from, &unlocked).await;
+        // A repetition of the request may have removed what this one has missed.
+        if removed.is_err()
+            && let Some(tree) = tree
+            && let Ok(left) = if_present(access.attributes(tree).await)
+            && left.is_none_or(|left| left.links == 0)
+        {
+            removed = Ok(());
+        }
         removed.map_err(|error| error.hint(hint))?;
         if let Some(mark) = mark
             && let Some(copy) = if_visible(access.resolve(&to).await)?

@@ -246,6 +246,65 @@ fn repeating_an_interrupted_move_completes_it() {
 }
 
 #[test]
+fn a_move_spares_the_copy_of_a_repetition_that_has_overtaken_it() {
+    let sandbox = Sandbox::light("people-move-overtaken");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let admin = cluster.http(1);
+    let mount = cluster.mount_by_default();
+    let run = shell_in(&cluster, &mount);
+    run("mkdir from into; sync .");
+    admin
+        .ask("PUT", "/quota/into", r#"{"inodes": 10000}"#)
+        .expect(&[204]);
+    let transfer = |from: &str, to: &str| admin.ask_with("MOVE", from, &[("destination", to)], "").status;
+    let is_copying = || {
+        let status: Value = admin.ask("GET", "/status", "").expect(&[200]).json();
+        status["copies"].as_array().is_some_and(|all| !all.is_empty())
+    };
+    for (job, replaces) in [("new", false), ("replacing", true)] {
+        // `first` stands for the copy of the other request, which has already removed the original of `only`.
+        run(&format!(
+            r#"mkdir from/{job} into/first; seq -f from/{job}/%g 200 | xargs mkdir; touch into/first/only
+            setfattr -n trusted.quorumfs.move -v "$(stat -c %i from/{job})/into/{job}" into/first
+            if {replaces}; then mkdir into/{job}; fi; sync -f ."#
+        ));
+        let (from, to) = (format!("/dav/from/{job}"), format!("/dav/into/{job}"));
+        let overtaking = std::thread::scope(|scope| {
+            let slow = scope.spawn(|| transfer(&from, &to));
+            while !slow.is_finished() && !is_copying() {
+                std::thread::yield_now();
+            }
+            transfer("/dav/into/first", &to)
+        });
+        assert!([201, 204].contains(&overtaking), "{job}: {overtaking}");
+        assert_eq!(run(&format!("ls into/{job}")), "only\n", "{job}");
+    }
+}
+
+#[test]
+fn two_requests_for_one_move_lose_nothing() {
+    let sandbox = Sandbox::light("people-move-twice");
+    let cluster = Cluster::builder(&sandbox).nodes(1).start();
+    let admin = cluster.http(1);
+    let mount = cluster.mount_by_default();
+    let run = shell_in(&cluster, &mount);
+    run("mkdir into; for n in $(seq 50); do mkdir -p from/job/$n; touch from/job/$n/f; done; sync -f .");
+    admin
+        .ask("PUT", "/quota/into", r#"{"inodes": 10000}"#)
+        .expect(&[204]);
+    let transfer = || {
+        let headers = [("destination", "/dav/into/job")];
+        admin.ask_with("MOVE", "/dav/from/job", &headers, "").status
+    };
+    let statuses = std::thread::scope(|scope| {
+        let other = scope.spawn(transfer);
+        [transfer(), other.join().unwrap()]
+    });
+    assert!(statuses.contains(&201), "{statuses:?}");
+    assert_eq!(run("ls from; find into/job -type f | wc -l"), "50\n");
+}
+
+#[test]
 fn a_symbolic_link_moves_across_a_quota_boundary() {
     let sandbox = Sandbox::light("people-move-link");
     let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
