@@ -43,7 +43,7 @@ const GroupChoice = ({ groups }) => groups.map(({ name }) => html`<${Checkbox} k
 function MembershipChoice({ group: { name, directory }, own }) {
   const [isMember, setIsMember] = useState(Boolean(own));
   return html`<${Checkbox} label=${`Member of ${name}`} name="groups" value=${name} checked=${isMember} onChange=${() => setIsMember(!isMember)} />
-    ${isMember && directory && html`<details open=${Boolean(own?.read_only || own?.only)}><summary>Limits in /${directory}</summary>
+    ${isMember && directory && html`<details class="limits" open=${Boolean(own?.read_only || own?.only)}><summary>Limits in /${directory}</summary>
       <${Checkbox} label=${`May only read ${name}`} name=${`read ${name}`} defaultChecked=${own?.read_only} />
       <${Field} label="Reaches only this subfolder" name=${`only ${name}`} defaultValue=${own?.only ?? ''} placeholder=${`${directory}/NAME`} /></details>`}`;
 }
@@ -113,8 +113,16 @@ function EditUser({ user, onDone, onClose }) {
     <p class="soft">Another home ends the mounts and links of the old one, whose files stay where they are.</p></${FormDialog}>`;
 }
 
+/**
+ * Each option needs its `value`, because Preact otherwise gives it an empty one.
+ * @param {{ label: string, name: string, users: User[] }} props
+ */
+const UserChoice = ({ label, name, users }) => html`<label class="field"><span>${label}</span><select name=${name}><option value="">Nobody</option>
+  ${users.map(user => html`<option value=${user.name}>${user.name}</option>`)}</select></label>`;
+
 /** @param {{ user: User, users: User[], tokens: Token[] } & Callbacks} props */
-function RemoveUser({ user: { name, uid, home }, users, tokens, onDone, onClose }) {
+function RemoveUser({ user: { name, uid, home, home_missing: isGone }, users, tokens, onDone, onClose }) {
+  const others = users.filter(other => other.name !== name);
   const owned = tokens.filter(token => !token.user && token.role.kind === 'general' && token.owner?.startsWith(`${uid}:`));
   const links = tokens.filter(token => token.scope === 'link' && token.user === name);
   const remove = async (/** @type {FormData} */ form) => {
@@ -124,12 +132,10 @@ function RemoveUser({ user: { name, uid, home }, users, tokens, onDone, onClose 
   };
   return html`<${FormDialog} title=${`Remove ${name}?`} verb="Remove user" danger action=${remove} onClose=${onClose}>
     <p>The password, tokens, S3 keys, share links and mounts of ${name} stop working. The files stay.</p>
-    <label class="field"><span>Move /${home} into the home of</span><select name="files_to"><option value="">Nobody</option>
-      ${users.filter(other => other.name !== name).map(other => html`<option>${other.name}</option>`)}</select></label>
+    ${!isGone && html`<${UserChoice} label=${`Move /${home} into the home of`} name="files_to" users=${others} />`}
     ${owned.length > 0 && html`<p>These tokens act with the same ID, and end too: ${owned.map(token => token.name).join(', ')}.</p>`}
     ${links.length > 0 && html`<ul>${links.map(link => html`<li>Link to ${link.name}${link.ended && ' (ended)'}</li>`)}</ul>
-      <label class="field"><span>Hand the links in common team folders to</span><select name="heir"><option value="">Nobody</option>
-        ${users.filter(other => other.name !== name).map(other => html`<option>${other.name}</option>`)}</select></label>`}</${FormDialog}>`;
+      <${UserChoice} label="Hand the links in common team folders to" name="heir" users=${others} />`}</${FormDialog}>`;
 }
 
 /** @param {{ users: User[] | ApiError, groups: Group[] | ApiError, tokens: Token[] | ApiError, show: Show }} props */
@@ -200,7 +206,7 @@ export function Groups({ groups, show }) {
     <td class="name">${group.name} ${group.missing && html`<${Gone} />`}<br />
       <small>${[group.directory && `/${group.directory}`, ...group.members, ...group.limited_members.map(one => withLimits(one.user, one))].filter(Boolean).join(', ')}</small></td>
     <td class="number when">${group.gid}</td>
-    <td class="actions">${group.directory && html`<button class="plain" aria-label=${`Open to the team: ${group.name}`} onClick=${() => show(OpenFolder, { group })}>Open to the team</button>`}
+    <td class="actions">${group.directory && !group.missing && html`<button class="plain" aria-label=${`Open to the team: ${group.name}`} onClick=${() => show(OpenFolder, { group })}>Open to the team</button>`}
       <button class="plain" aria-label=${`Edit: ${group.name}`} onClick=${() => show(EditGroup, { group })}>Edit</button>
       <button class="plain" aria-label=${`Remove: ${group.name}`} onClick=${() => show(RemoveGroup, { group })}>Remove</button></td></tr>`;
   return html`<${Section} title="Groups" list=${groups} row=${row} empty="There are no groups." head=${html`<th>Group</th><th class="number when">ID</th>`}>
