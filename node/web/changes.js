@@ -6,7 +6,7 @@ import { FormDialog } from './widgets.js';
 import { currentView, inSnapshot, isPast, withNames } from './listing.js';
 import { useLinkWarning } from './share.js';
 import { uploads } from './uploads.js';
-import { bytes, call, counted, decoded, explained, get, number, permitted, ApiError } from './node.js';
+import { bytes, call, counted, decoded, explained, get, isAboveFolders, mayWriteAt, number, permitted, ApiError } from './node.js';
 
 /** Maximum number of concurrent requests. It is below the browser's connection limit, so that progress can still be polled. */
 const RUNNING_MAX = 4;
@@ -105,7 +105,10 @@ export function Delete({ entries, onChanged, onClose }) {
       ${entries.length > NAMES_SHOWN && html`<li>and ${number(entries.length - NAMES_SHOWN)} more</li>`}</ul>${warning}${progress}</${FormDialog}>`;
 }
 
-/** A folder picker. The entries in `without` are not offered. */
+/** Returns `folder`, or the top if nothing can be put there. */
+const usable = folder => !permitted.home && (isAboveFolders(folder) || !mayWriteAt(folder)) ? '' : folder;
+
+/** A folder picker. The entries in `without` are not offered. A user's top has the folders of the start page. */
 function FolderChoice({ folder, without, onChoice }) {
   const [known, setKnown] = useState({});
   useEffect(() => {
@@ -114,16 +117,18 @@ function FolderChoice({ folder, without, onChoice }) {
       .then(found => setKnown({ folder, found: withNames(found) }), error => asking.signal.aborted || setKnown({ folder, problem: explained(error) }));
     return () => asking.abort();
   }, [folder]);
-  const { found = [], problem } = known.folder === folder ? known : {};
+  const own = permitted.folders.filter(one => !one.isReadOnly).map(({ name, url }) => ({ name, url: url.slice(0, -1) }));
+  const { found = [], problem } = !folder && permitted.user ? { found: own } : known.folder === folder ? known : {};
   return html`<p>Into <b>/${decoded(folder)}</b></p><div class="folders">
-    ${folder !== permitted.home && html`<button type="button" class="plain" onClick=${() => onChoice(parentOf(folder))}>↑ Up</button>`}
+    ${folder !== permitted.home && html`<button type="button" class="plain" onClick=${() => onChoice(usable(parentOf(folder)))}>↑ Up</button>`}
     ${found.filter(({ url }) => !without.some(entry => entry.url === url)).map(({ name, url }) => html`
       <button type="button" class="plain folder" aria-label=${`Into ${name}`} onClick=${() => onChoice(`${url}/`)}>${name}</button>`)}
     ${problem && html`<p class="bad">${problem}</p>`}</div>`;
 }
 
 function Transfer({ verb, done, entries, onChanged, onClose }) {
-  const [folder, setFolder] = useState(isPast(entries[0]) ? inSnapshot(entries[0].url).above : currentView().folder), [each, progress] = useEach(entries, onChanged), isCopy = verb === 'Copy';
+  const [folder, setFolder] = useState(usable(isPast(entries[0]) ? inSnapshot(entries[0].url).above : currentView().folder));
+  const [each, progress] = useEach(entries, onChanged), isCopy = verb === 'Copy';
   const [warning, requireWarned] = useLinkWarning(isCopy ? [] : entries, 'move');
   const send = async entry => {
     const name = entry.url.split('/').pop();
@@ -131,7 +136,8 @@ function Transfer({ verb, done, entries, onChanged, onClose }) {
     if (!isCopy) throw new ApiError(409, { message: `${entry.name} is already in this folder. Choose another folder.` });
     return transfer('COPY', entry, `${folder}Copy%20of%20${name}`);
   };
-  return html`<${FormDialog} title=${`${verb} ${titled(entries)}`} verb=${`${verb} here`} action=${() => requireWarned().then(() => each(send, were(entries, done)))} onClose=${onClose}>
+  return html`<${FormDialog} title=${`${verb} ${titled(entries)}`} verb=${`${verb} here`} action=${() => requireWarned().then(() => each(send, were(entries, done)))}
+    isWaiting=${isAboveFolders(folder)} onClose=${onClose}>
     <${FolderChoice} folder=${folder} without=${entries} onChoice=${setFolder} />${warning}${progress}${isCopy && html`<${Copies} keepsPolling />`}</${FormDialog}>`;
 }
 export const Move = given => html`<${Transfer} verb="Move" done="moved" ...${given} />`;

@@ -49,7 +49,7 @@ export function changedUrl(changes) {
 
 /** Adds `url`, `name` and `isFolder` to the entries of a listing. */
 export const withNames = entries => entries.map(entry => (
-  { ...entry, url: entry.path_encoded || encoded(entry.path), name: entry.path.split('/').pop(), isFolder: entry.kind === 'directory' }));
+  { ...entry, url: entry.path_encoded || encoded(entry.path), name: entry.title ?? entry.path.split('/').pop(), isFolder: entry.kind === 'directory' }));
 
 /** Returns the home and the team folders of the user, wherever they are, under the names that the user knows. */
 async function listOwnFolders(signal) {
@@ -57,13 +57,9 @@ async function listOwnFolders(signal) {
     const entries = await get(`/files?prefix=${url.slice(0, -1)}&recursive=false`, { signal }).catch(error => error.status === 404 ? [] : Promise.reject(error));
     return entries.filter(entry => `${encoded(entry.path)}/` === url).map(entry => ({ ...entry, title: name, isReadOnly }));
   };
-  const findAll = async () => (await Promise.all(permitted.folders.map(find))).flat();
-  let entries = await findAll();
-  // A folder has moved, or the user has lost it.
-  if (entries.length < permitted.folders.length) {
-    await learnWhatIsPermitted();
-    entries = await findAll();
-  }
+  // The folders may have moved, and the memberships changed, since the page was loaded.
+  await learnWhatIsPermitted();
+  const entries = (await Promise.all(permitted.folders.map(find))).flat();
   return { entries, total: entries.length };
 }
 

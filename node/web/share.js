@@ -5,7 +5,7 @@ import { html, useEffect, useRef, useState } from './preact.js';
 import { Dialog, FormDialog } from './widgets.js';
 import { Checkbox, Field } from './snapshot-dialogs.js';
 import { isPast } from './listing.js';
-import { ApiError, counted, decoded, get, parseSize, permitted, post, time } from './node.js';
+import { ApiError, counted, decoded, get, mayWriteAt, parseSize, permitted, post, time } from './node.js';
 
 /** @typedef {{ url: string, expires: string, id: string }} NewShare */
 /** @typedef {{ name: string, url: string, isFolder: boolean, inode: number }} Entry */
@@ -72,7 +72,7 @@ export function Share({ entries: [entry], onClose }) {
   };
   return html`<${FormDialog} title=${title} verb="Create link" action=${create} onClose=${onClose}>
     <p>${promise(entry, isInbox)}</p>
-    ${entry.isFolder && permitted.mayWrite && !isPast(entry) && html`<${Checkbox} label="For uploads only" checked=${isInbox} onChange=${() => setIsInbox(!isInbox)} />`}
+    ${entry.isFolder && mayWriteAt(entry.url) && !isPast(entry) && html`<${Checkbox} label="For uploads only" checked=${isInbox} onChange=${() => setIsInbox(!isInbox)} />`}
     ${isInbox && html`<${Field} label="Total size" name="size" defaultValue="10 GiB" required />`}
     <${Field} label="Password" name="password" minlength="8" autocomplete="off" placeholder="None" />
     <p>The link expires after:</p>

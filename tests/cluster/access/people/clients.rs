@@ -3,8 +3,9 @@
 use quorumfs_tests::environment::tool;
 use quorumfs_tests::shell::run;
 use quorumfs_tests::{Browser, Cluster, Sandbox};
+use serde_json::json;
 
-use super::{Credential, add_staff};
+use super::{Credential, add_staff, share};
 use crate::access::permissions::administer;
 
 /// Returns the secret that a dialog shows, and closes that.
@@ -90,6 +91,63 @@ fn person_comes_works_and_goes_in_a_browser() {
     Credential::password("carl", "word of carl")
         .ask(node, "GET", "/files?dir=", "")
         .expect(&[401]);
+    browser.assert_no_errors();
+}
+
+#[test]
+fn reader_becomes_a_member_and_hands_over_in_a_browser() {
+    let sandbox = Sandbox::light("people-handover-browser");
+    let Some(browser) = Browser::start(&sandbox) else {
+        return;
+    };
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let node = cluster.http(1);
+    let [anna, ben] = add_staff(node);
+    let second = json!({"name": "hr", "directory": "hr/office"});
+    node.post("/groups", second.to_string()).expect(&[201]);
+    ben.ask(node, "PUT", "/upload/teams/studio/art/logo", "logo")
+        .expect(&[201]);
+    anna.ask(node, "PUT", "/upload/teams/office/plan", "plan")
+        .expect(&[201]);
+    let link = share(&anna, node, "teams/office/plan", &json!({}));
+    let site = format!("http://{}", node.address());
+    browser.open(&format!("{site}/browse/"));
+    browser.fill("user", "anna");
+    browser.fill("Password", "word of anna");
+    browser.click("Log in with your password");
+    browser.wait_text("office");
+
+    // The open page learns of new folders, and has one name for each.
+    let reads = json!({"read_only": true}).to_string();
+    node.ask("PUT", "/groups/studio/members/anna/limits", &reads)
+        .expect(&[204]);
+    node.ask("PUT", "/groups/hr/members/anna", "").expect(&[204]);
+    browser.wait_text("read only");
+    browser.wait_text("hr-office");
+    browser.click("Grid");
+    browser.wait_item("hr-office");
+
+    browser.open(&format!("{site}/browse/teams/studio/"));
+    for step in ["Actions for art", "Share"] {
+        browser.click(step);
+    }
+    browser.wait_text("Create link");
+    assert!(!browser.text().contains("For uploads only"));
+    for step in ["Cancel", "Actions for art", "Copy", "Into hr-office", "Copy here"] {
+        browser.click(step);
+    }
+    browser.wait_text("art was copied");
+    anna.ask(node, "GET", "/download/hr/office/art/logo", "")
+        .expect(&[200]);
+
+    let token = std::fs::read_to_string(cluster.data_directory(1).join("admin-token")).unwrap();
+    browser.open(&format!("{site}/?access#token={}", token.trim()));
+    browser.click("Remove: anna");
+    browser.wait_text("Hand the links");
+    browser.script("for (const list of document.querySelectorAll('dialog select')) list.selectedIndex = 1");
+    browser.click("Remove user");
+    browser.wait_text("The home is now /home/ben/anna. ben has taken over 1 link.");
+    assert_eq!(node.clone().without_token().get(&link).text(), "plan");
     browser.assert_no_errors();
 }
 
