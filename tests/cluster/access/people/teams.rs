@@ -198,6 +198,22 @@ fn moves_give_a_tree_to_its_new_folder() {
     );
 }
 
+#[test]
+fn a_handover_that_cannot_be_recorded_says_that_the_user_remains() {
+    let sandbox = Sandbox::light("people-handover-unrecorded");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let admin = cluster.http(1);
+    let [_, ben, _] = staff(admin);
+    let mount = cluster.mount_by_default();
+    // No further attribute fits then, as on full disks.
+    let fill = "for n in $(seq 256); do setfattr -n user.$(printf %0250d $n) home/anna; done; sync -f .";
+    shell_in(&cluster, &mount)(fill);
+    let refusal = admin.delete("/users/ben?files_to=anna").text();
+    assert!(refusal.contains("ben has not been removed"), "{refusal}");
+    assert_eq!(ben.put("home/ben/notes"), 201);
+    admin.delete("/users/ben").expect(&[200]);
+}
+
 /// Defines `mark SOURCE DESTINATION`, which leaves the mark of an interrupted move.
 const MARK: &str = r#"mark() { setfattr -n trusted.quorumfs.move -v "$(stat -c %i $1)/$2" $2; }"#;
 

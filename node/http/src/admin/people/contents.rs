@@ -103,7 +103,14 @@ impl Handover {
         let home =
             Home::of(view, leaver).map_err(|error| error.hint("remove the user without --files-to"))?;
         let heir = Home::of(view, heir)?;
-        gateway.announce_handover(&home.path, leaver, &heir.path).await?;
+        // Unlike the removal, this needs space.
+        let announced = gateway.announce_handover(&home.path, leaver, &heir.path).await;
+        announced.map_err(|error| {
+            error.hint(format!(
+                "{leaver} has not been removed; repeat the command later, or end the access now by omitting \
+                 --files-to"
+            ))
+        })?;
         Ok(Handover {
             leaver: leaver.to_string(),
             home: home.path,
