@@ -133,7 +133,7 @@ pub fn make_directory_with(
         })
     };
     let made = match (make(), path.iter().rposition(|byte| *byte == b'/')) {
-        (Err(error), Some(slash)) if has_error_code(&error, ErrorCode::NotFound) => {
+        (Err(error), Some(slash)) if has_error_code(&error, ErrorCode::NoDirectory) => {
             make_directory(node, &path[..slash])?;
             make()
         }

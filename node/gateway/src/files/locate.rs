@@ -85,7 +85,7 @@ pub(crate) async fn is_symlink(access: &Access, names: &[Name], link: &Attribute
 /// Creates a 409: the directory `names` does not exist, and the request does not create it.
 pub(crate) fn no_directory(names: &[Name]) -> ApiError {
     let message = format!("the directory '{}' does not exist", display_names(names));
-    ErrorCode::NotFound.because(message).hint("create it first")
+    ErrorCode::NoDirectory.because(message).hint("create it first")
 }
 
 /// Creates a 409: the path `names` is a directory, but a file is required.
