@@ -1,6 +1,6 @@
 //! Describes folders and memberships in the lists of users and groups.
 
-use quorumfs_api::people::MembershipView;
+use quorumfs_api::people::TeamMembershipView;
 
 /// Returns the path of a folder, with a mark if it is gone.
 pub fn folder(path: &str, is_missing: bool) -> String {
@@ -12,7 +12,7 @@ pub fn folder(path: &str, is_missing: bool) -> String {
 }
 
 /// Returns `name`, followed by the limits of the membership if it has any.
-pub fn membership(name: &str, membership: &MembershipView) -> String {
+pub fn membership(name: &str, membership: &TeamMembershipView) -> String {
     let part = membership
         .only
         .as_ref()

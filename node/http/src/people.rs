@@ -1,6 +1,6 @@
 //! Describes the users and groups, for administrators and for backups.
 
-use quorumfs_api::people::{GroupView, MembershipView, SavedPeople, SavedUser};
+use quorumfs_api::people::{GroupView, SavedPeople, SavedUser, TeamMembershipView};
 use quorumfs_metadata::people::{FolderRecord, Group, Membership, User};
 use quorumfs_metadata::{StorageFault, View};
 use quorumfs_node_gateway::files::path::{display, joined};
@@ -24,8 +24,8 @@ fn membership_view(
     user: &str,
     group: &str,
     membership: &Membership,
-) -> Result<MembershipView, StorageFault> {
-    let mut described = MembershipView {
+) -> Result<TeamMembershipView, StorageFault> {
+    let mut described = TeamMembershipView {
         user: user.into(),
         group: group.into(),
         read_only: membership.is_read_only,

@@ -39,7 +39,7 @@ pub struct SavedUser {
     pub groups: BTreeSet<String>,
     /// All memberships, also those with limits.
     #[serde(default)]
-    pub memberships: Vec<MembershipView>,
+    pub memberships: Vec<TeamMembershipView>,
     /// The path of the home.
     pub home: String,
     /// The name under which the user sees the home.
@@ -51,16 +51,16 @@ pub struct SavedUser {
 
 impl SavedUser {
     /// Returns the memberships, of which release 0.6.0 states only `groups`.
-    pub fn all_memberships(&self) -> Vec<MembershipView> {
+    pub fn all_memberships(&self) -> Vec<TeamMembershipView> {
         let is_described = |group: &String| self.memberships.iter().any(|known| known.group == *group);
         let others = self
             .groups
             .iter()
             .filter(|group| !is_described(group))
-            .map(|group| MembershipView {
+            .map(|group| TeamMembershipView {
                 user: self.name.clone(),
                 group: group.clone(),
-                ..MembershipView::default()
+                ..TeamMembershipView::default()
             });
         self.memberships.iter().cloned().chain(others).collect()
     }
@@ -68,7 +68,7 @@ impl SavedUser {
 
 /// A user's place in a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct MembershipView {
+pub struct TeamMembershipView {
     /// The user.
     pub user: String,
     /// The group.
@@ -204,7 +204,7 @@ pub struct GroupView {
     pub members: Vec<String>,
     /// The members who may only read, or reach only a part of the folder.
     #[serde(default)]
-    pub limited_members: Vec<MembershipView>,
+    pub limited_members: Vec<TeamMembershipView>,
 }
 
 /// A new or changed group.

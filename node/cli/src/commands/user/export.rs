@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use anyhow::ensure;
 use quorumfs_api::endpoints::{ListGroups, ListUsers};
-use quorumfs_api::people::{GroupView, MembershipView, UserView};
+use quorumfs_api::people::{GroupView, TeamMembershipView, UserView};
 use quorumfs_api_client::Node;
 use quorumfs_local::output::{print, printable, say_aside};
 
@@ -34,8 +34,8 @@ pub fn run(node: &Node) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn samba_advice(member: &MembershipView) -> String {
-    let MembershipView { user, group, .. } = member;
+fn samba_advice(member: &TeamMembershipView) -> String {
+    let TeamMembershipView { user, group, .. } = member;
     let share = match &member.only {
         Some(path) => format!(
             "create a share of /{} with `force group = {group}`, and add",

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use axum::Extension;
 use axum::extract::State;
 use axum::http::StatusCode;
-use quorumfs_api::people::{GroupView, MembershipView, SavedPeople, SavedUser};
+use quorumfs_api::people::{GroupView, SavedPeople, SavedUser, TeamMembershipView};
 use quorumfs_metadata::Anchor;
 use quorumfs_metadata::people::{Draft, FolderNames, FolderRecord, Group, Meaning};
 use quorumfs_node_gateway::files::Gateway;
@@ -154,7 +154,7 @@ fn add_user(draft: &mut Draft, saved: &SavedUser, all: &SavedPeople) -> Result<(
     rules::add_user(draft, &saved.name, user)
 }
 
-fn limits_of(draft: &Draft, saved: &MembershipView) -> Result<Limits, ApiError> {
+fn limits_of(draft: &Draft, saved: &TeamMembershipView) -> Result<Limits, ApiError> {
     let part = match saved.only.as_deref().map(directory).transpose()? {
         Some(path) if saved.missing => Some(FolderRecord {
             path,
