@@ -12,7 +12,7 @@ pub(super) const PATH_LOCKS_MAX: usize = if cfg!(test) { 4 } else { 4096 };
 /// From level 43 on, a user's account is added regardless.
 pub(super) const TOKENS_MAX: usize = if cfg!(test) { 3 } else { 10_000 };
 /// Maximum number of share links of one token.
-pub(super) const LINKS_MAX: usize = if cfg!(test) { 3 } else { 10_000 };
+pub(super) const LINKS_MAX: usize = if cfg!(test) { 5 } else { 10_000 };
 /// Maximum number of rows that the move of a directory into a trash reads to end the share links in it.
 pub(super) const TRASHED_ROWS_MAX: usize = 16_384;
 

@@ -135,12 +135,14 @@ fn links_have_a_limit_per_token_and_end_with_it() {
         (1, 11, i64::MAX),
         (1, 12, i64::MAX),
         (1, 13, i64::MAX),
+        (1, 14, i64::MAX),
+        (1, 15, i64::MAX),
         (2, 20, i64::MAX),
     ] {
         assert_eq!(share(&mut node, issuer, id, expires_s), ApplyResult::Done);
     }
-    assert_eq!(share(&mut node, 1, 14, i64::MAX), refusal(FsError::NoSpace));
-    assert_eq!(ids(&node), [11, 12, 13, 20]);
+    assert_eq!(share(&mut node, 1, 16, i64::MAX), refusal(FsError::NoSpace));
+    assert_eq!(ids(&node), [11, 12, 13, 14, 15, 20]);
     assert_eq!(
         set(&mut node, 3, Some(token("not crowded out"))),
         ApplyResult::Done

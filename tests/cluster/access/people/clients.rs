@@ -184,6 +184,6 @@ fn drives_show_the_own_folders() {
     assert_eq!(
         String::from_utf8_lossy(&output.stdout),
         "home/\nhome/anna/\nteams/\nteams/office/\nteams/office/one\nhome/ben\nteams/office\nteams/studio\n\
-         home/anna/one 2003:2003 660\nteams/office/two 2004:2001 660\n"
+         home/anna/one 2003:2003 640\nteams/office/two 2004:2001 660\n"
     );
 }

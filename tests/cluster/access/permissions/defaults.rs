@@ -48,7 +48,7 @@ fn plain_token_reaches_only_its_own_directories() {
     app.get("/download/other/file").expect(&[200]);
     assert!(quorumfs(&cluster, "token list").contains("(own)"));
 
-    run("quorumfs user add anna; echo private >home/anna/file; mv home/anna photos/; sync .");
+    run("quorumfs user add anna >/dev/null 2>&1; echo private >home/anna/file; mv home/anna photos/; sync .");
     wait_for("the token has lost the bucket with the home", HANG, || {
         app.get("/download/photos/anna/file").status == 403
     });
@@ -130,8 +130,9 @@ fn user_restores_a_colleagues_file_as_a_copy() {
     assert_eq!(run("ls judge/team/tree | wc -l"), "151\n");
     run("cd judge; rm -r team/tree/closed; mkdir other; quorumfs quota set /judge/team --inodes 1000");
     let replace = |from| anna.ask("MOVE", from, &[("destination", "/dav/judge/team/tree")], "");
-    run("chmod 777 judge/other; touch judge/other/file");
-    replace("/dav/judge/other").expect(&[409]);
+    run("chmod 777 judge/other; touch $(seq -f judge/other/%g 1001)");
+    replace("/dav/judge/other").expect(&[507]);
+    assert_eq!(run("ls judge/other | wc -l"), "1001\n");
     assert_eq!(run("ls judge/team/tree | wc -l"), "150\n");
     replace("/dav/judge/team/plan").expect(&[204]);
     assert_eq!(run("ls -A judge/team; cat judge/team/tree"), "tree\nold\n");

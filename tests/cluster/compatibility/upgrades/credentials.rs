@@ -378,6 +378,8 @@ fn every_credential_keeps_its_reach() {
     let cluster = &setting.cluster;
     let mut old = setting.create_tokens(1);
     old.extend(setting.create_others());
+    // They add directories, which a mount of the root lists.
+    let witnesses = Witnesses::call(&sandbox, cluster, &setting.trusted);
     let expected = setting.observe(1, &old);
     // The comparisons would also pass if the probes could not tell the credentials apart.
     for (label, action, is_permitted) in [
@@ -396,8 +398,6 @@ fn every_credential_keeps_its_reach() {
         let reach = expected[label]["reach"].as_array().expect("a list");
         assert_eq!(reach.contains(&json!(action)), is_permitted, "{label}: {action}");
     }
-
-    let witnesses = Witnesses::call(&sandbox, cluster, &setting.trusted);
 
     setting.upgrade(1);
     witnesses.assert_no_gain(1);
