@@ -2,18 +2,21 @@
 //!
 //! Editors save a file as a new inode under the same name, and a rename keeps the inode. So the search goes
 //! from the newest snapshot to the oldest, and stays with a name while that exists, and otherwise with the
-//! inode that it has seen last.
+//! inode that it has seen last, or with the one from which a move has copied that.
 
 use quorumfs_proto::snapshot::{FormerVersion, Snapshot, Version};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, level};
 
+use crate::fates::tables::Predecessors;
 use crate::fault::{Failure, StorageFault};
 use crate::namespace::names::Budget;
-use crate::tables::{DirentKey, Inodes};
+use crate::tables::{DirentKey, InodeRecord, Inodes};
 use crate::view::View;
 
 /// Maximum number of rows that are read for the names of the deleted directories in one path.
 const NAMING_ROWS_MAX: u64 = 4096;
+/// Maximum number of a file's inodes that are looked up in one snapshot.
+const INODES_MAX: usize = 16;
 
 impl View {
     /// Executes [`quorumfs_proto::query::PastQuery::Renamed`].
@@ -69,12 +72,36 @@ impl View {
 
     /// Returns the entry at the place that `file` has in `snapshot`.
     fn entry_of(&self, snapshot: &Snapshot, file: InodeNumber) -> Result<Option<DirentKey>, StorageFault> {
-        let record = self.get_at::<Inodes>(Some(snapshot), &file)?;
-        let Some(slot) = record.and_then(|record| record.place).map(|place| place.slot()) else {
+        let Some((
+            file,
+            InodeRecord {
+                place: Some(place), ..
+            },
+        )) = self.inode_in(snapshot, file)?
+        else {
             return Ok(None);
         };
+        let slot = place.slot();
         let name = self.name_in(Some(snapshot), slot, file)?;
         Ok(name.map(|name| DirentKey::new(slot.0, &name)))
+    }
+
+    /// Returns the inode that `file` had when `snapshot` was taken, with its record of then.
+    fn inode_in(
+        &self,
+        snapshot: &Snapshot,
+        mut file: InodeNumber,
+    ) -> Result<Option<(InodeNumber, InodeRecord)>, StorageFault> {
+        for _ in 0..INODES_MAX {
+            if let Some(record) = self.get_at::<Inodes>(Some(snapshot), &file)? {
+                return Ok(Some((file, record)));
+            }
+            let Some(earlier) = self.get::<Predecessors>(&file)? else {
+                break;
+            };
+            file = earlier;
+        }
+        Ok(None)
     }
 
     /// Returns the way to `entry` through the `.snapshots` of its nearest ancestor that still exists.

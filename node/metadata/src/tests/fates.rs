@@ -177,6 +177,23 @@ fn withdrawn_original_follows_its_copy() {
 }
 
 #[test]
+fn copy_has_the_history_of_its_withdrawn_original() {
+    let mut office = Office::new();
+    let (team, home, original) = (office.team, office.home, office.file);
+    office.node.snapshot("then");
+    let copy = office.node.entry(create(home, "copy", NewKind::File));
+    let former_paths = |office: &Office| {
+        let (query, take) = Query::renamed(vec![name("home"), name("copy")], 0).into_parts();
+        let former = take(office.node.view().answer(&query).unwrap()).unwrap();
+        Vec::from_iter(former.into_iter().map(|former| former.path))
+    };
+    assert!(former_paths(&office).is_empty());
+    office.run(Operation::Withdraw(vec![Withdrawal { original, copy }]));
+    office.delete(team, "file");
+    assert_eq!(former_paths(&office), [[name("team"), name("file")]]);
+}
+
+#[test]
 fn first_version_follows_the_last_upload() {
     let mut office = Office::new();
     let (team, home) = (office.team, office.home);
