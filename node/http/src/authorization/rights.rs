@@ -34,7 +34,7 @@ pub(super) fn rights_of(
     let home = view.token_directory(token).map_err(unreadable)?.ok_or_else(|| {
         ErrorCode::NotPermitted
             .because(format!(
-                "the token's directory /{} was deleted",
+                "the token's directory /{} is gone",
                 display(&joined(&token.directory))
             ))
             .hint("an administrator must restore it, or issue another token")
