@@ -209,18 +209,40 @@ fn link_ends_for_good_when_its_file_leaves() {
 }
 
 #[test]
-fn private_file_that_takes_the_name_is_withheld_until_it_is_opened() {
-    for script in ["mv p a/d/f", "link a/d/f p", "mv p a/d/f; mv q a/d/f"] {
+fn private_file_that_takes_the_name_ends_the_link_unless_a_save_opens_it() {
+    let with_private_files = || {
         let mut tree = Tree::new();
         tree.run("chmod a/d 775; create p; create q; chmod p 600; chmod q 600");
+        tree
+    };
+    for (script, session, delay_s, works) in [
+        ("mv p a/d/f", 1, 5, true),
+        ("mv p a/d/f", 1, 6, false),
+        ("mv p a/d/f", 2, 0, false),
+        ("link a/d/f p", 2, 0, false),
+        ("mv p a/d/f; mv q a/d/f", 1, 0, false),
+        ("mv p a/d/f; create new; mv new a/d/f", 1, 0, false),
+    ] {
+        let mut tree = with_private_files();
         tree.run(script);
         assert_eq!(tree.delivered(1), None, "{script}");
+        tree.session = session;
+        tree.now_s += delay_s;
         tree.run("chmod a/d/f 660");
-        assert!(tree.delivered(1).is_some(), "{script}");
-        tree.run("chmod a/d/f 600");
-        tree.share(2, "a/d/f");
-        assert_eq!([1, 2].map(|id| tree.delivered(id).is_some()), [false, true]);
+        assert_eq!(
+            tree.delivered(1).is_some(),
+            works,
+            "{script}, {session}, {delay_s} s"
+        );
     }
+
+    let mut tree = with_private_files();
+    tree.run("mv p a/d/f + chmod p 660");
+    assert!(tree.delivered(1).is_some());
+    tree.run("mv q a/d/f");
+    tree.share(2, "a/d/f");
+    tree.run("chmod a/d/f 660");
+    assert_eq!([1, 2].map(|id| tree.delivered(id).is_some()), [false, true]);
 }
 
 #[test]

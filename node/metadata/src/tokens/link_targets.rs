@@ -3,7 +3,7 @@
 use quorumfs_proto::{InodeNumber, Name, Timestamp, level, trash};
 
 use super::TokenId;
-use super::links::{Link, is_private};
+use super::links::Link;
 use super::tables::{LinkAnchors, LinkedNames};
 use crate::fault::Failure;
 use crate::view::View;
@@ -88,15 +88,11 @@ impl View {
         if trash::contains(path.iter().map(Name::as_bytes)) {
             return Ok(None);
         }
-        let mut vacant_since = linked.vacancy.map(|vacancy| vacancy.rename.logged);
-        if vacant_since.is_none() && linked.withheld.is_some() && is_private(&self.attributes(linked.inode)?)
-        {
-            vacant_since = linked.withheld;
-        }
+        let unfinished = linked.vacancy.map(|vacancy| vacancy.rename).or(linked.withheld);
         Ok(Some(LinkTarget {
             path,
             inode: Some(linked.inode),
-            state: vacant_since.map_or(LinkState::Working, LinkState::Vacant),
+            state: unfinished.map_or(LinkState::Working, |rename| LinkState::Vacant(rename.logged)),
         }))
     }
 }

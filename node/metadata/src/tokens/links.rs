@@ -76,9 +76,9 @@ pub(crate) struct LinkedName {
     /// Whether another inode has ever taken the name.
     pub(crate) is_replaced: bool,
     pub(crate) vacancy: Option<Vacancy>,
-    /// When a private file was renamed to it, perhaps by somebody who may not read that file. It is withheld
-    /// while it is private. The links do not end, because LibreOffice sets the mode only after its rename.
-    pub(crate) withheld: Option<Timestamp>,
+    /// The rename that has given it to a private file, which its client perhaps may not read. The links end,
+    /// unless that client opens the file at once: LibreOffice sets the mode only after its rename.
+    pub(crate) withheld: Option<Act>,
 }
 
 /// Whether only its owner may read `file`.

@@ -7,6 +7,7 @@
 //! Invariants:
 //! - Each deferred operation is a step of its own, so it does not matter which of them share a command.
 //! - An operation reads no row here, unless its directory has a link or it moves a directory.
+//! - A link that waits for the rest of a save delivers nothing, and only that save lets it go on.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ use crate::apply::transaction::Transaction;
 use crate::fault::{Failure, StorageFault};
 use crate::limits::TRASHED_ROWS_MAX;
 use crate::sessions::deferral::Deferred;
-use crate::tables::Inodes;
+use crate::tables::{InodePlace, Inodes};
 use crate::tokens::links::{Act, Editor, LinkedName, Vacancy, is_private};
 use crate::tokens::tables::LinkedNames;
 
@@ -56,6 +57,12 @@ pub(crate) fn settle_links(transaction: &mut Transaction, step: &Step<'_>) -> Re
             None => transaction.writer.end_links_at(&place),
         }
     }
+    if let Operation::SetAttributes { inode, changes } = step.operation
+        && changes.mode.is_some()
+    {
+        let file = transaction.resolve(*inode)?;
+        release_withheld(transaction, step, file)?;
+    }
     if let OperationResult::Renamed { inode, .. } = step.result
         && let Some(moved) = transaction.inodes.get(inode)
         && moved.kind() == FileKind::Directory
@@ -63,6 +70,35 @@ pub(crate) fn settle_links(transaction: &mut Transaction, step: &Step<'_>) -> Re
         && is_trash(transaction, into)?
     {
         end_links_below(transaction, *inode)?;
+    }
+    Ok(())
+}
+
+/// Lets the links of `file` go on, if `step` has opened it as the end of a save.
+fn release_withheld(
+    transaction: &mut Transaction,
+    step: &Step<'_>,
+    file: InodeNumber,
+) -> Result<(), Failure> {
+    let loaded = transaction.inodes.get(&file);
+    let Some(loaded) = loaded.filter(|loaded| !is_private(&loaded.record.attributes)) else {
+        return Ok(());
+    };
+    // The record learns of a rename only at the end of its command.
+    let mut changes = transaction.place_changes.iter();
+    let added = changes.rfind(|change| change.is_added && change.inode == file);
+    let place = added.map(|change| &change.place).or(loaded.record.place.as_ref());
+    let Some(slot) = place.map(InodePlace::slot) else {
+        return Ok(());
+    };
+    if transaction.writer.summary.links.contains(slot.0)
+        && let Some(name) = transaction.writer.name_in(None, slot, file)?
+        && let place = (slot.0, name)
+        && let Some(mut linked) = transaction.writer.get::<LinkedNames>(&place)?
+        && let Some(rename) = linked.withheld.take()
+        && rename.is_continued_by(&act(transaction, step)?)
+    {
+        transaction.writer.put::<LinkedNames>(&place, &linked);
     }
     Ok(())
 }
@@ -78,7 +114,7 @@ fn successor(
     if before.vacancy.is_none() && entry.is_some_and(|entry| entry.inode == before.inode) {
         return Ok(Some(before.clone()));
     }
-    if before.kind != FileKind::File {
+    if before.kind != FileKind::File || before.withheld.is_some() {
         return Ok(None);
     }
     let Some(entry) = entry else {
@@ -100,11 +136,8 @@ fn successor(
     if entry.kind != FileKind::File || has_left {
         return Ok(None);
     }
-    let withheld = if is_other {
-        exposes_private_file(transaction, step, place.0, before, entry.inode)?.then_some(step.stamp)
-    } else {
-        before.withheld
-    };
+    let exposes = is_other && exposes_private_file(transaction, step, place.0, before, entry.inode)?;
+    let withheld = exposes.then(|| act(transaction, step)).transpose()?;
     Ok(Some(LinkedName {
         inode: entry.inode,
         is_replaced: before.is_replaced || is_other,
@@ -179,7 +212,7 @@ fn exposes_private_file(
     let Some(new) = attributes(new)?.filter(is_private) else {
         return Ok(false);
     };
-    let old = attributes(before.inode)?.filter(|_| before.withheld.is_none());
+    let old = attributes(before.inode)?;
     let had_name = matches!(step.operation, Operation::Rename { .. }) || new.links > 1;
     Ok(had_name
         && attributes(directory)?.is_some_and(|directory| directory.mode & 0o022 != 0)

@@ -11,7 +11,7 @@ use crate::limits::{LINKS_MAX, level};
 use crate::store::overlay::KeyRange;
 use crate::tables::{Rows as _, Tokens};
 use crate::tokens::TokenId;
-use crate::tokens::links::{Anchor, Delivery, Link, LinkedName, is_private};
+use crate::tokens::links::{Anchor, Delivery, Link, LinkedName};
 use crate::tokens::tables::{LinkAnchors, LinkedNames, Links};
 
 /// The issuer of a link, and the link's own ID.
@@ -110,8 +110,8 @@ impl RowWriter {
         }
         let place = (directory.inode, name.clone());
         let mut known = self.get::<LinkedNames>(&place)?;
-        // The new link is meant for this private file, which the earlier ones must not deliver.
-        if (known.take_if(|known| known.withheld.is_some() && is_private(&found))).is_some() {
+        // The new link is meant for this file, which the earlier ones must not deliver.
+        if known.take_if(|known| known.withheld.is_some()).is_some() {
             self.end_links_at(&place);
         }
         let mut linked = known.unwrap_or(LinkedName {
@@ -127,7 +127,6 @@ impl RowWriter {
             self.links_mut().add_name(directory.inode);
         }
         linked.links += 1;
-        linked.withheld = None;
         self.put::<LinkedNames>(&place, &linked);
         let anchor = Anchor {
             directory: directory.inode,
