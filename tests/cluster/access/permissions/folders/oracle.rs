@@ -130,6 +130,22 @@ impl Oracle {
         }
     }
 
+    /// Notes that `mv` has copied `top`, and removed it. It may still have renamed the files of a directory,
+    /// and those of colleagues then keep their owners.
+    pub fn move_by_copying(&mut self, top: Id, to: &Place, person: Person, client: Client) {
+        let entries = &self.now.entries;
+        let is_foreign = |id: &Id| *id != top && entries[*id].is_file() && entries[*id].owner != Some(person);
+        let has_foreign_files = self.now.tree(top).iter().any(is_foreign);
+        let first_copy = entries.len();
+        self.copy(top, to.clone(), person, client);
+        self.remove(top);
+        for copy in &mut self.now.entries[first_copy..] {
+            if has_foreign_files && copy.is_file() && !copy.content.is_private {
+                copy.owner = None;
+            }
+        }
+    }
+
     pub fn rename(&mut self, id: Id, to: Place, person: Person, client: Client) {
         let (from, area) = (self.now.entries[id].place.clone(), self.now.area(id));
         for link in self.links_at(&from) {

@@ -307,8 +307,7 @@ fn rename(trial: &mut Trial<'_, '_>, person: Person) -> Attempt {
     if inode(&target) == before {
         trial.oracle.rename(id, to, person, hand.client());
     } else {
-        trial.oracle.copy(id, to, person, hand.client());
-        trial.oracle.remove(id);
+        trial.oracle.move_by_copying(id, &to, person, hand.client());
     }
     Some(done(outcome))
 }
