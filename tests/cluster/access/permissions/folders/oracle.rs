@@ -130,17 +130,17 @@ impl Oracle {
         }
     }
 
-    /// Notes that `mv` has copied `top`, and removed it. It may still have renamed the files of a directory,
-    /// and those of colleagues then keep their owners.
+    /// Notes that `mv` has copied `top`, and removed it. It may still have renamed the files and empty
+    /// directories in it, and those of colleagues then keep their owners.
     pub fn move_by_copying(&mut self, top: Id, to: &Place, person: Person, client: Client) {
         let entries = &self.now.entries;
-        let is_foreign = |id: &Id| *id != top && entries[*id].is_file() && entries[*id].owner != Some(person);
-        let has_foreign_files = self.now.tree(top).iter().any(is_foreign);
-        let first_copy = entries.len();
+        let is_foreign = |id: &Id| *id != top && entries[*id].owner != Some(person);
+        let has_foreign_entries = self.now.tree(top).iter().any(is_foreign);
+        let below_top = entries.len() + 1;
         self.copy(top, to.clone(), person, client);
         self.remove(top);
-        for copy in &mut self.now.entries[first_copy..] {
-            if has_foreign_files && copy.is_file() && !copy.content.is_private {
+        for copy in &mut self.now.entries[below_top..] {
+            if has_foreign_entries && !copy.content.is_private {
                 copy.owner = None;
             }
         }
