@@ -55,7 +55,7 @@ function Created({ title, share, onClose }) {
 function promise(entry, isInbox) {
   const what = entry.isFolder ? 'everything in this folder' : 'this file';
   if (isPast(entry)) return `Anybody with the link can download ${what} as it is in this snapshot, without logging in.`;
-  const end = `The link ends for good when the ${entry.isFolder ? 'folder' : 'file'} is renamed, moved or deleted.`;
+  const end = `The link ends permanently when the ${entry.isFolder ? 'folder' : 'file'} is renamed, moved or deleted.`;
   if (isInbox) return `Anybody with the link can add files to this folder without logging in, but cannot see or replace any. ${end}`;
   return `Anybody with the link can download ${what}, including later changes${entry.isFolder ? '' : ' and a file that replaces it'}, without logging in. ${end}`;
 }
@@ -107,7 +107,7 @@ function warnings(count, change) {
   const ending = { rename: count.own, move: count.own, delete: count.own + count.below, restore: 0 }[change];
   const inside = `${counted(count.below, 'share link')} to what is inside`;
   return [
-    ending > 0 && `This ends ${counted(ending, 'share link')} for good.`,
+    ending > 0 && `This ends ${counted(ending, 'share link')} permanently.`,
     count.below > 0 && change === 'move' && `A move to another home, team or quota can end ${inside}.`,
     count.below > 0 && change === 'restore' && `Of ${inside}, those end whose files the restore removes.`,
   ].filter(Boolean);

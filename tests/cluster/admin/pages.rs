@@ -183,7 +183,7 @@ fn files_are_uploaded_found_renamed_and_deleted_in_a_browser() {
     browser.wait_text("one.bin was renamed to three.bin.");
     browser.click("Actions for note.txt");
     browser.click("Rename");
-    browser.wait_text("This ends 1 share link for good.");
+    browser.wait_text("This ends 1 share link permanently.");
     browser.click("Cancel");
     browser.click("Actions for 50 % & more");
     browser.click("Delete");

@@ -1,4 +1,4 @@
-//! Share links as names: the changes that they survive, and those that end them for good.
+//! Share links as names: the changes that they survive, and those that end them permanently.
 
 use quorumfs_proto::command::{
     AttributeChanges, Command, Condition, IfExists, NewKind, OpenBySender, Operation, RenameMode, Target,

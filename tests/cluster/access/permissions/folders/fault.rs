@@ -12,7 +12,7 @@ pub enum Property {
     Secrecy,
     /// A member still gets the earlier versions of what has stayed in its place.
     History,
-    /// A link delivers the newest content of its name, or has ended for good.
+    /// A link delivers the newest content of its name, or has ended permanently.
     Links,
 }
 

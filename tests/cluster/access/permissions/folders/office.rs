@@ -66,7 +66,7 @@ impl<'a> Office<'a> {
                 .ask(admin, "MKCOL", &format!("/dav/{}", state.path(part)), "")
                 .expect(&[201]);
         }
-        // The first mount token changes a directory for good, so a seed would depend on those before it.
+        // The first mount token changes a directory permanently, so a seed would depend on those before it.
         let first =
             json!({"name": "first", "scope": "read", "mount": true, "directory": state.path(RED_PART)});
         create_token(admin, first);

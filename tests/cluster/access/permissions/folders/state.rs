@@ -2,7 +2,7 @@
 //!
 //! It must know neither modes, ACLs, inodes and quota boundaries, nor any code of the product.
 //!
-//! Invariant: an entry keeps its ID for good. A deleted one stays, with its last place.
+//! Invariant: an entry keeps its ID permanently. A deleted one stays, with its last place.
 
 use std::collections::{BTreeMap, BTreeSet};
 
