@@ -179,6 +179,9 @@ pub const LAPTOPS: u32 = FULL_DISKS;
 pub const LINKED_NAMES: u32 = FULL_DISKS;
 /// [`crate::rules::team`] applies to a member's mount of a team's folder.
 pub const TEAM_FOLDERS: u32 = FULL_DISKS;
+/// Changes are recorded with their actors (`LogBody::CallBy`, `LogBody::RecordAct`, `LogBody::TrimJournal`,
+/// `Query::Journal` and tables 43 to 47), once every inode has its place.
+pub const JOURNAL: u32 = FULL_DISKS;
 /// The level of the previous release. A cluster serves nothing below it, and refuses the nodes that lack it.
 pub const OLDEST: u32 = GROWING_FILES;
 /// The highest level that this version supports.

@@ -27,6 +27,7 @@ pub mod extras;
 pub mod fate;
 pub mod folder;
 pub mod ids;
+pub mod journal;
 pub mod key_listing;
 pub mod layout;
 pub mod lease;

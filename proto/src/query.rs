@@ -8,6 +8,7 @@ use crate::chunk::Extent;
 use crate::durability::{Durability, WriteBackSettings};
 use crate::fate::Fate;
 use crate::ids::{InodeNumber, SessionId};
+use crate::journal::{JournalPage, JournalQuery};
 use crate::key_listing::{KeyPage, KeyQuery, KeyReader};
 use crate::lock::FileLocks;
 use crate::name::{Name, SymlinkTarget, XattrName};
@@ -158,6 +159,9 @@ pub enum Query {
         /// The directory in which the snapshot has it; `None` if its place is of no interest.
         directory: Option<InodeNumber>,
     },
+    /// Requests a page of the journal, from [`crate::level::JOURNAL`] on: [`Reply::Journal`]. Only nodes may
+    /// send it. It neither grants nor recalls leases.
+    Journal(Box<JournalQuery>),
 }
 
 /// Maximum number of names in a [`Query::LookupAll`].
@@ -276,6 +280,8 @@ pub enum Reply {
     Fate(Option<Box<Fate>>),
     /// The versions of a file under other paths, newest first.
     Renamed(Vec<FormerVersion>),
+    /// A page of the journal.
+    Journal(Box<JournalPage>),
 }
 
 impl Reply {
@@ -454,6 +460,11 @@ impl Query {
     /// Requests what has become of `inode`, which is in `directory` in its snapshot.
     pub fn fate(inode: InodeNumber, directory: Option<InodeNumber>) -> TypedQuery<Option<Box<Fate>>> {
         typed!(Fate, Query::Fate { inode, directory })
+    }
+
+    /// Requests a page of the journal.
+    pub fn journal(query: JournalQuery) -> TypedQuery<Box<JournalPage>> {
+        typed!(Journal, Query::Journal(Box::new(query)))
     }
 
     /// Requests the deleted entries of `directory` that snapshots still contain.

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use derive_more::Display;
 use quorumfs_proto::call::Mutation;
+use quorumfs_proto::journal::{Act, Actor, Attribution};
 use quorumfs_proto::layout::LayoutChange;
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::scope::Owner;
@@ -40,9 +41,10 @@ impl LogCommand {
     /// count, because a new client needs a session to delete files.
     pub fn takes_space(&self) -> bool {
         match &self.body {
-            LogBody::Call(mutation) => !mutation.command.frees_space(),
+            LogBody::Call(mutation) | LogBody::CallBy(mutation, _) => !mutation.command.frees_space(),
             LogBody::Rewrite { .. } | LogBody::FillPlaces { .. } => true,
             LogBody::OpenSession { .. }
+            | LogBody::RecordAct(..)
             | LogBody::EndSession { .. }
             | LogBody::ExpireSession { .. }
             | LogBody::DropDormantHolds(_)
@@ -557,9 +559,25 @@ pub enum LogBody {
     /// [`level::FOLDERS`] on.
     #[display("edit the users")]
     EditPeople(Box<crate::people::PeopleEdit>),
+    /// Like [`LogBody::Call`], and the journal records its changes. From [`level::JOURNAL`] on, where it
+    /// replaces that entry.
+    #[display("call {}", _0.request)]
+    CallBy(Mutation, Box<Attribution>),
+    /// Records a successful administrative request in the journal. From [`level::JOURNAL`] on.
+    #[display("record an act")]
+    RecordAct(Box<Actor>, Box<Act>),
 }
 
 impl LogBody {
+    /// Returns the client's mutation in this body. Code that looks for one calls this, because two variants
+    /// have one.
+    pub fn mutation(&self) -> Option<&Mutation> {
+        match self {
+            LogBody::Call(mutation) | LogBody::CallBy(mutation, _) => Some(mutation),
+            _ => None,
+        }
+    }
+
     /// Returns the feature level that the cluster needs before this body is proposed. Nothing is proposed
     /// below [`level::OLDEST`], and a client's command has a level of its own, which the write path checks.
     pub fn level(&self) -> u32 {
@@ -570,6 +588,7 @@ impl LogBody {
             LogBody::OpenClientSession { .. } => level::SESSION_FIELDS,
             LogBody::FillPlaces { .. } => level::PLACES,
             LogBody::EndLogin { .. } => level::LAPTOPS,
+            LogBody::CallBy(..) | LogBody::RecordAct(..) => level::JOURNAL,
             LogBody::Call(_)
             | LogBody::OpenSession { .. }
             | LogBody::EndSession { .. }

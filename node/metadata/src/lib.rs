@@ -44,6 +44,7 @@ mod fates;
 mod fault;
 pub mod identities;
 mod invariants;
+mod journal;
 mod limits;
 mod lineage;
 mod locks;

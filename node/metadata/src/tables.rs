@@ -106,6 +106,11 @@ tables! {
     40 SummarizedFiles "summarized_files",
     41 FurtherPlaces "further_places",
     42 LastStates "last_states",
+    43 JournalRows "journal_rows",
+    44 JournalSegments "journal_segments",
+    45 JournalActors "journal_actors",
+    46 JournalActs "journal_acts",
+    47 JournalGaps "journal_gaps",
 }
 
 impl Table {

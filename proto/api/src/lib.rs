@@ -24,6 +24,7 @@ pub mod healing;
 pub mod health;
 pub mod history;
 pub mod identities;
+pub mod journal;
 pub mod machines;
 pub mod membership;
 pub mod metrics;

@@ -1,0 +1,9 @@
+//! The journal of changes, from [`crate::level::JOURNAL`] on. [`quorumfs_proto::journal`] has its terms.
+//!
+//! Invariants:
+//! - A log entry has at most one row of events, and a rejected command has none.
+//! - Each directory that a row lists has a row in `journal_segments` for the segment of that row.
+//! - Each actor that a row, an act or a gap names has a row in `journal_actors`.
+//! - Snapshots preserve none of these tables.
+
+pub(crate) mod tables;
