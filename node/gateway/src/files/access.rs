@@ -33,6 +33,7 @@ use quorumfs_flow::Activity;
 use quorumfs_fs::interrupt::run_interrupted;
 use quorumfs_fs::{Filesystem, Handle, Pending};
 use quorumfs_proto::durability::WriteBackSettings;
+use quorumfs_proto::journal::Door;
 use quorumfs_proto::query::TypedQuery;
 use quorumfs_proto::{Attributes, FsError, InodeNumber, XattrName};
 use quorumfs_runtime::ToEnd;
@@ -132,6 +133,12 @@ pub(crate) struct Access {
 }
 
 impl Access {
+    /// Returns this access with its changes attributed to `door`.
+    pub(crate) fn through(mut self, door: Door) -> Access {
+        self.caller.rights.author.door = door;
+        self
+    }
+
     /// Waits for `bytes` of the node's memory; 503 if they do not become available in time.
     pub(crate) async fn reserve(&self, purpose: Purpose, bytes: usize) -> Result<Reservation, ApiError> {
         let reserving = self

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use quorumfs_proto::folder::Folder;
+use quorumfs_proto::journal::{self, Door, Origin, Principal};
 use quorumfs_proto::permissions::{Owner, Reader, User, permits};
 use quorumfs_proto::{Acl, Attributes, InodeNumber, Name, Timestamp};
 
@@ -24,6 +25,8 @@ pub struct Rights {
     pub reach: Option<Reach>,
     /// Whose permissions apply.
     pub actor: Actor,
+    /// To whom the journal attributes the request's changes. It grants nothing.
+    pub author: journal::Actor,
     /// The owner of the entries that the client creates. By default, they belong to the owner of their
     /// directory.
     pub owner: Option<Owner>,
@@ -113,13 +116,19 @@ impl Actor {
 }
 
 impl Rights {
-    /// Returns the rights of an administrator who is restricted to `home`.
+    /// Returns the rights of an administrator who is restricted to `home`. Their author is the cluster, until
+    /// the authorization layer names a client.
     pub fn unchecked(home: &[Name]) -> Rights {
         Rights {
             home: home.into(),
             limited_to: None,
             reach: None,
             actor: Actor::Unchecked,
+            author: journal::Actor {
+                principal: Principal::Cluster,
+                door: Door::Rest,
+                origin: Origin::default(),
+            },
             owner: None,
             horizon: None,
             validity: None,
