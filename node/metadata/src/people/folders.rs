@@ -197,6 +197,17 @@ impl View {
         }))
     }
 
+    /// Returns a value that differs between two views of this process whenever a folder's path may differ.
+    pub fn folders_version(&self) -> [u64; 4] {
+        let summary = &self.summary;
+        [
+            summary.feature_level.into(),
+            summary.people.epoch,
+            summary.named_change.generation,
+            summary.directory_moves,
+        ]
+    }
+
     /// Returns the top-level directories that are or contain a home or a team folder. No token has those as
     /// its own, whatever their marks say. Below [`level::FOLDERS`] there are none, as on nodes of 0.6.0.
     pub fn buckets_with_folders(&self) -> Result<BTreeSet<Name>, StorageFault> {

@@ -43,8 +43,11 @@ pub(crate) fn track_places(transaction: &mut Transaction) -> Result<(), StorageF
         };
         let record = &mut loaded.record;
         let is_linked = record.attributes.links > 0;
-        let is_shared = record.attributes.kind != FileKind::Directory
-            && had_several_names(record.attributes.links, changes);
+        let is_directory = record.attributes.kind == FileKind::Directory;
+        if is_directory && (record.attributes.size > 0 || changes.iter().any(|change| !change.is_added)) {
+            transaction.writer.view.summary.directory_moves += 1;
+        }
+        let is_shared = !is_directory && had_several_names(record.attributes.links, changes);
         if is_shared {
             let slots = Vec::from_iter(changes.iter().map(|change| change.place.slot()));
             transaction.writer.review_places(record, &slots)?;

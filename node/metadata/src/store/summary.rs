@@ -55,6 +55,8 @@ pub(crate) struct Summary {
     pub(crate) named_change: NamedChange,
     /// See [`crate::View::partial_releases`]. Not persisted.
     pub(crate) partial_releases: u64,
+    /// Counts the changes after which a directory may have another path. Not persisted.
+    pub(crate) directory_moves: u64,
     /// The total bytes reserved by fallocate.
     pub(crate) reserved_bytes: u64,
     pub(crate) backups: BackupState,
@@ -86,6 +88,7 @@ impl Summary {
             inode_count: meta.inode_count,
             named_change: NamedChange::default(),
             partial_releases: 0,
+            directory_moves: 0,
             reserved_bytes: layers.get::<ReservedBytes>(&())?.unwrap_or(0),
             backups: BackupState::load(layers)?,
             identities: IdentityState::load(layers)?,

@@ -198,6 +198,7 @@ fn buckets_with_folders_follow_the_folders() {
     let mut node = staffed(level::FOLDERS, &[("hr", "hr/docs"), ("lost", "sales/lost")]);
     let buckets = |node: &Node| Vec::from_iter(node.view().buckets_with_folders().unwrap());
     assert_eq!(buckets(&node), [name("anna"), name("hr")]);
+    let version = node.view().folders_version();
     let sales = node.view().lookup(ROOT, &name("sales")).unwrap().inode;
     node.operate(Operation::Rename {
         from_parent: Target::Inode(ROOT),
@@ -209,6 +210,7 @@ fn buckets_with_folders_follow_the_folders() {
     })
     .unwrap();
     assert_eq!(buckets(&node), [name("hr"), name("sales")]);
+    assert_ne!(node.view().folders_version(), version);
 }
 
 #[test]

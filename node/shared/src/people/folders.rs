@@ -4,7 +4,6 @@
 //! token's own bucket. A mount and such a token reach all of their trees.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorumfs_api::errors::{ApiError, ErrorCode};
@@ -16,33 +15,32 @@ use quorumfs_metadata::{Failure, TokenId, View};
 use quorumfs_proto::folder::MARK_PREFIX;
 use quorumfs_proto::permissions::Owner;
 use quorumfs_proto::{InodeNumber, Name};
-use tokio::time::Instant;
+use tracing::error;
 
 use super::rules;
 use crate::token_text::parse_token_id;
 
-/// Finding all folders costs a few reads for each, which is too much for every request.
-const BUCKETS_AGE_MAX: Duration = Duration::from_millis(250);
-
-/// Caches [`View::buckets_with_folders`], with the epoch of the users and the time at which it was read.
+/// Caches [`View::buckets_with_folders`] for one [`View::folders_version`]. Finding all folders costs a few
+/// reads for each, which is too much for every request.
 #[derive(Default)]
-pub struct BucketsWithFolders(Mutex<Option<(u64, Instant, BTreeSet<Name>)>>);
+pub struct BucketsWithFolders(Mutex<Option<([u64; 4], BTreeSet<Name>)>>);
 
 impl BucketsWithFolders {
     /// Whether the top-level directory `name` is one of them, or `None` if the metadata is unreadable.
     pub fn contains(&self, view: &View, name: &Name) -> Option<bool> {
-        let epoch = view.people().epoch;
+        let version = view.folders_version();
         let mut known = self.0.lock();
-        known.take_if(|(then, read, _)| *then != epoch || read.elapsed() > BUCKETS_AGE_MAX);
+        known.take_if(|(then, _)| *then != version);
         if known.is_none() {
-            *known = Some((epoch, Instant::now(), view.buckets_with_folders().ok()?));
+            *known = Some((version, view.buckets_with_folders().ok()?));
         }
-        known.as_ref().map(|(_, _, buckets)| buckets.contains(name))
+        known.as_ref().map(|(_, buckets)| buckets.contains(name))
     }
 }
 
 /// Returns the error for a storage fault.
 pub fn unreadable(fault: impl std::fmt::Display) -> ApiError {
+    error!(%fault, "cannot read the users and their folders");
     ApiError::unavailable(format!("cannot read the users and their folders: {fault}"))
 }
 
