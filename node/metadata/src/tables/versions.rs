@@ -76,6 +76,8 @@ single_layout! {
     super::places::InodePlace, crate::people::User, crate::people::Group,
     quorumfs_proto::scope::Owner, quorumfs_proto::Sha256,
     super::sorted_names::SortedEntry, (InodeNumber, Vec<u8>),
+    crate::journal::tables::EventRow, crate::journal::tables::ActRow, crate::journal::tables::GapRow,
+    quorumfs_proto::journal::NamedActor, quorumfs_proto::journal::Moment,
     InodeNumber, quorumfs_proto::SessionId, crate::tokens::tables::ScopeOrigin,
     OmissionRecord, WalkRecord, ClusterKey, NumberBlock, ScopeRecord, TokenId, Vec<TokenId>, Vec<quorumfs_proto::Name>,
     (), bool, u32, u64, String, Bytes, Option<Bytes>, Vec<InodeNumber>, Vec<PathLock>, ChunkRecord, DirentRecord, ExtentRecord, FileLocks,

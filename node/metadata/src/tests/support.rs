@@ -336,6 +336,12 @@ pub fn dump(view: &View) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
     dump_table::<crate::fates::tables::LastStates>(view, b"", &mut rows);
     dump_table::<crate::fates::tables::Predecessors>(view, b"predecessor", &mut rows);
     dump_table::<crate::fates::tables::VacatedPlaces>(view, b"vacated", &mut rows);
+    dump_table::<crate::journal::tables::JournalRows>(view, b"", &mut rows);
+    dump_table::<crate::journal::tables::JournalSegments>(view, b"", &mut rows);
+    dump_table::<crate::journal::tables::JournalActors>(view, b"", &mut rows);
+    dump_table::<crate::journal::tables::JournalActs>(view, b"", &mut rows);
+    dump_table::<crate::journal::tables::JournalGaps>(view, b"", &mut rows);
+    dump_table::<crate::journal::tables::JournalStart>(view, b"journal_start", &mut rows);
     dump_table::<PathLocks>(view, b"", &mut rows);
     dump_table::<Snapshots>(view, b"", &mut rows);
     dump_table::<History>(view, b"", &mut rows);
