@@ -12,6 +12,7 @@ mod changes;
 mod check;
 mod decision;
 mod fate;
+mod journal;
 mod memberships;
 mod past;
 mod reach;
@@ -70,6 +71,8 @@ pub(crate) struct Caller {
     pub(crate) service: Arc<Service>,
     pub(crate) progress: Arc<ClientProgress>,
     pub(crate) rights: Rights,
+    /// Whether the credential may administer what it reaches.
+    pub(crate) has_admin_scope: bool,
 }
 
 impl FromRequestParts<Arc<Service>> for Caller {
@@ -81,6 +84,8 @@ impl FromRequestParts<Arc<Service>> for Caller {
             service: Arc::clone(service),
             progress: ClientProgress::of(head, service.node.timeouts),
             rights: rights.ok_or_else(|| ApiError::internal("the request was not authorized"))?,
+            has_admin_scope: head.extensions.get::<Unprivileged>().is_none()
+                && head.extensions.get::<MountCertificate>().is_none(),
         })
     }
 }
@@ -92,6 +97,7 @@ impl Caller {
             service: Arc::clone(service),
             progress: Arc::new(ClientProgress::new(service.node.timeouts, None, None)),
             rights,
+            has_admin_scope: false,
         }
     }
 

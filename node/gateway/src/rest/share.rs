@@ -236,6 +236,7 @@ impl Gateway {
             service: self.0.clone(),
             progress: ClientProgress::of(&head, self.0.node.timeouts),
             rights,
+            has_admin_scope: false,
         };
         let served = serve(caller, share, shared, part, below, head).await;
         let response = served.map_err(|error| match error.status {

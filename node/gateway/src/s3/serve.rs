@@ -150,6 +150,7 @@ impl Exchange {
             service: Arc::clone(&self.server.service),
             progress: Arc::clone(&self.progress),
             rights,
+            has_admin_scope: false,
         }
     }
 

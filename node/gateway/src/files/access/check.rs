@@ -11,6 +11,7 @@ use quorumfs_proto::folder::MARK_PREFIX;
 use quorumfs_proto::permissions::{WRITE, depends_on_acl};
 use quorumfs_proto::{Acl, AclKind, Attributes, FileKind, InodeNumber, Name, Query, XattrName};
 
+use super::journal::SeenJournal;
 use super::memberships::SeenMemberships;
 use super::past::SeenPast;
 use super::{Access, if_present};
@@ -33,6 +34,7 @@ pub(super) struct Seen {
     pub(super) above: HashMap<InodeNumber, Vec<Name>>,
     pub(super) past: SeenPast,
     pub(super) memberships: SeenMemberships,
+    pub(super) journal: SeenJournal,
 }
 
 impl Seen {

@@ -66,6 +66,7 @@ impl Access {
             | Query::Prefetch(_)
             | Query::FileUser(_)
             | Query::Fate { .. }
+            | Query::Journal(_)
             | Query::Past(PastQuery::Renamed { .. })
             | Query::Past(PastQuery::Versions { .. } | PastQuery::Deleted(_) | PastQuery::Purge(_)) => {
                 if self.caller.rights.is_restricted() {

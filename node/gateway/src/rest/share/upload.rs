@@ -138,6 +138,7 @@ impl Gateway {
             service: self.0.clone(),
             progress: ClientProgress::of(&head, self.0.node.timeouts),
             rights,
+            has_admin_scope: false,
         };
         let receiving = async {
             let access = caller.access().await?;
