@@ -6,4 +6,6 @@
 //! - Each actor that a row, an act or a gap names has a row in `journal_actors`.
 //! - Snapshots preserve none of these tables.
 
+pub(crate) mod gaps;
+pub(crate) mod purge;
 pub(crate) mod tables;

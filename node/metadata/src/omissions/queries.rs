@@ -34,10 +34,13 @@ impl View {
         Ok(self.layers.last::<Walks>(range)?.is_some())
     }
 
-    /// Returns the log index of the last purge if its walk is complete but its data has not been freed yet.
+    /// Returns the log index of the last purge if its walk is complete and the journal has lost its names,
+    /// but its data has not been freed yet.
     pub fn purge_to_finish(&self) -> Result<Option<u64>, StorageFault> {
         match self.get::<PendingPurge>(&())? {
-            Some(index) if !self.is_walking(WalkKind::Purge)? => Ok(Some(index)),
+            Some(index) if !self.is_walking(WalkKind::Purge)? && !self.is_purging_journal()? => {
+                Ok(Some(index))
+            }
             _ => Ok(None),
         }
     }
@@ -54,7 +57,7 @@ impl View {
             .transpose()?;
         let mut list = OmissionList {
             is_marking: self.is_walking(WalkKind::Mark)?,
-            is_purging: self.contains::<PendingPurge>(&())?,
+            is_purging: self.contains::<PendingPurge>(&())? || self.is_purging_journal()?,
             ..OmissionList::default()
         };
         let mut paths = BTreeMap::new();

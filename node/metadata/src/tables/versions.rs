@@ -66,6 +66,7 @@ macro_rules! single_layout {
 }
 
 single_layout! {
+    crate::journal::purge::PurgedPath,
     crate::backups::Job, Vec<crate::backups::restores::Restore>, crate::Link,
     crate::identities::Identities, crate::identities::Credentials, crate::identities::Provenance,
     Vec<crate::lineage::TermStart>, crate::tokens::logins::EndedLogins,

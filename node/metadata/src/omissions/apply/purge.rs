@@ -35,6 +35,7 @@ impl RowWriter {
     pub(crate) fn purge(&mut self, path: &[Name], skips_locked: bool) -> Result<OperationResult, Failure> {
         let name = path.last().ok_or(FsError::InvalidArgument)?;
         let mut places = self.places_of(path)?;
+        let parents = Vec::from_iter(places.keys().copied());
         let is_locked = |id| self.locked_until(id).is_some();
         let found = self
             .summary
@@ -52,6 +53,7 @@ impl RowWriter {
             !set.0.is_empty()
         });
         self.require_room_for_omissions(places.len())?;
+        self.purge_journal(path, &parents)?;
         let index = self.index;
         for (directory, snapshots) in places {
             let key = DirentKey::new(directory, name);
@@ -203,7 +205,7 @@ impl RowWriter {
 
     /// Applies [`crate::LogBody::FinishPurge`].
     pub(crate) fn finish_purge(&mut self, index: u64, chunks: &[ChunkId]) -> Result<(), StorageFault> {
-        if self.get::<PendingPurge>(&())? != Some(index) {
+        if self.get::<PendingPurge>(&())? != Some(index) || self.is_purging_journal()? {
             return Ok(());
         }
         for chunk in chunks {
