@@ -2,10 +2,11 @@
 //!
 //! Invariants:
 //! - A log entry has at most one row of events, and a rejected command has none.
-//! - Each directory that a row lists has a row in `journal_segments` for the segment of that row.
+//! - `journal_segments` has all [`segments::segment_keys`] of each row.
 //! - Each actor that a row, an act or a gap names has a row in `journal_actors`.
 //! - Snapshots preserve none of these tables.
 
 pub(crate) mod gaps;
 pub(crate) mod purge;
+pub(crate) mod segments;
 pub(crate) mod tables;

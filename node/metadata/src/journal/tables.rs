@@ -5,6 +5,7 @@ use quorumfs_proto::journal::{Act, Change, GapCause, Moment, NamedActor};
 use quorumfs_proto::{InodeNumber, Name, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use super::segments::Topic;
 use crate::tables::{rows, rows_of_meta};
 
 /// The number of consecutive log indexes that form a segment.
@@ -16,9 +17,8 @@ pub(crate) type ActorKey = u64;
 rows! {
     /// The events of each log entry, by its index.
     JournalRows(u64, EventRow),
-    /// The segments in which a directory has events, directly or below. A quiet directory is found through
-    /// these, without reading the rows of busy ones.
-    JournalSegments((InodeNumber, u64), ()),
+    /// The segments that have events about a topic. The keys of a row are [`super::segments::segment_keys`].
+    JournalSegments((Topic, u64), ()),
     /// The actors.
     JournalActors(ActorKey, NamedActor),
     /// The administrative requests, by their log index.
