@@ -7,10 +7,12 @@
 //! formats.
 
 mod actor;
+mod claims;
 
 use serde::{Deserialize, Serialize};
 
 pub use self::actor::{Actor, ActorName, Attribution, Door, NamedActor, Origin, Person, Principal};
+pub use self::claims::Claims;
 use crate::attributes::{FileKind, Timestamp};
 use crate::fate::Guard;
 use crate::ids::InodeNumber;

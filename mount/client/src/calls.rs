@@ -232,8 +232,14 @@ impl LeaderLink<Calls> {
     /// Sends an encoded call until the leader decides, so the reply is never `NotLeader` or `Unavailable`.
     /// Returns `None` if the client is closing.
     pub(crate) async fn execute_leased(&self, call: Bytes) -> Option<Decision> {
+        self.execute_claiming(call, Bytes::new()).await
+    }
+
+    /// Like [`LeaderLink::execute_leased`], for a mutation with these encoded `claims`.
+    pub(crate) async fn execute_claiming(&self, call: Bytes, claims: Bytes) -> Option<Decision> {
         let request = CallRequest {
             call,
+            claims,
             ..CallRequest::default()
         };
         let (mut response, lease, sends) = self.call(request).await?;

@@ -21,7 +21,7 @@
 //!
 //! - `client`: implements the `Cluster` trait of `interface` for a real cluster, with timeouts.
 //! - `time_limit`: exempts work from the timeouts. `reserve`: gives the answers to recalls a lane and a query
-//!   of their own.
+//!   of their own. `authors`: tells the cluster who has made a change.
 //! - `keep_alive`: keep-alives, replacement of a lost session, release of unlinked inodes. `reclaim` recovers
 //!   the locks.
 //! - `mutation`: runs one mutation exactly once.
@@ -39,6 +39,7 @@
 //!
 //! This crate does not know FUSE, file buffers and caches, or the implementation of a node.
 
+mod authors;
 mod balance;
 mod calls;
 mod checksums;
@@ -79,6 +80,7 @@ mod time_limit;
 mod token_file;
 mod trust;
 
+pub use authors::{Author, Authors, as_author, current_claims, with_authors};
 pub use chunk::FreshChunk;
 pub use client::Client;
 pub use disk_cache::DiskCache;

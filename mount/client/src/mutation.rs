@@ -13,6 +13,7 @@
 use std::mem::DropGuard;
 use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use futures::future::try_join_all;
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::{
@@ -24,6 +25,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, debug, debug_span};
 
+use crate::authors::current_claims;
 use crate::calls::{Calls, describe_reply, invalid_call};
 use crate::chunk::FreshChunk;
 use crate::chunk_writer::ChunkWriter;
@@ -102,9 +104,14 @@ impl Mutator {
             let given_up = CancellationToken::new();
             let span = debug_span!(target: "requests", "request", id = %lane.request());
             debug!(target: "requests", parent: &span, "sent: {command}");
-            let work = self
-                .clone()
-                .settle(epoch, lane, command.clone(), stored.to_vec(), given_up.clone());
+            let work = self.clone().settle(
+                epoch,
+                lane,
+                command.clone(),
+                current_claims(),
+                stored.to_vec(),
+                given_up.clone(),
+            );
             let mut work = DropGuard::new(Box::pin(work.instrument(span)), |work| {
                 self.abandon(work, &given_up)
             });
@@ -126,9 +133,14 @@ impl Mutator {
         command: Command,
     ) -> Option<Result<Outcome, FsError>> {
         let lane = epoch.lanes.take().await?;
-        let work = self
-            .clone()
-            .settle(epoch.clone(), lane, command, Vec::new(), CancellationToken::new());
+        let work = self.clone().settle(
+            epoch.clone(),
+            lane,
+            command,
+            Bytes::new(),
+            Vec::new(),
+            CancellationToken::new(),
+        );
         match Box::pin(work).await {
             Settled::Decided(verdict) => Some(verdict.value),
             Settled::NotApplied | Settled::Unknown => None,
@@ -188,12 +200,13 @@ impl Mutator {
     }
 
     /// Runs until there is a result or the outcome can no longer be known; voids the command after
-    /// `abandoned` is cancelled.
+    /// `abandoned` is cancelled. `authors` is the result of [`current_claims`].
     async fn settle(
         self: Arc<Self>,
         epoch: Arc<Epoch>,
         lane: TakenLane,
         command: Command,
+        authors: Bytes,
         stored: Vec<FreshChunk>,
         abandoned: CancellationToken,
     ) -> Settled {
@@ -230,7 +243,7 @@ impl Mutator {
         let mut sends = 0;
         let mut backoff = Backoff::new();
         loop {
-            let execute = self.calls.execute_leased(call.clone());
+            let execute = self.calls.execute_claiming(call.clone(), authors.clone());
             let decided = match given_up {
                 Some(_) => execute.await,
                 None => match abandoned.run_until_cancelled(execute).await {

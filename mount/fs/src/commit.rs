@@ -16,7 +16,7 @@ mod through;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
-use quorumfs_client::without_time_limit;
+use quorumfs_client::{Author, as_author, without_time_limit};
 use quorumfs_proto::limits::LANES_MAX;
 use quorumfs_proto::{FsError, Operation, Outcome};
 use tokio::sync::{Semaphore, oneshot};
@@ -273,7 +273,8 @@ impl Committer {
             .pending()
             .whole_batch(last)
             .unwrap_or_default();
-        if !packs.is_empty() && check_interrupted().is_ok() {
+        let may_share = open_inode.writer_of(&packs).may_share_command(&Author::current());
+        if !packs.is_empty() && may_share && check_interrupted().is_ok() {
             // Written bytes are not dropped when the caller of the operation is interrupted.
             match self
                 .mount
@@ -335,11 +336,11 @@ impl Committer {
             return Ok(());
         };
         let source = Source::Append(held.privileges);
-        match self
+        let author = held.author.clone();
+        let sending = self
             .mount
-            .send_unbuffered(open_inode, 0, held.joined(), source, Requester::Nobody)
-            .await
-        {
+            .send_unbuffered(open_inode, 0, held.joined(), source, Requester::Nobody);
+        match as_author(author, sending).await {
             Ok(()) => Ok(()),
             Err(error) => Err(self.write_back.settle_failure(open_inode, &[], error).await),
         }

@@ -17,6 +17,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{JoinAll, join_all};
 use parking_lot::Mutex;
+use quorumfs_client::Author;
 use quorumfs_proto::command::AttributeChanges;
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::{Attributes, FsError, InodeNumber};
@@ -183,6 +184,10 @@ pub struct InodeState<Put> {
     pub has_cached_reads: bool,
     /// Number of handles through which applications can modify the kernel's pages.
     pub page_writers: u32,
+    /// Number of handles that can be mapped for writing.
+    mappable_handles: u32,
+    /// Who has opened all such handles since there were none.
+    mapper: Author,
     /// The offset at which this mount's last append has ended.
     pub appended_end: Option<u64>,
     /// The error with which the cluster has rejected the creation of the file.
@@ -451,6 +456,8 @@ impl<Put> OpenFiles<Put> {
                     pages_expire: false,
                     has_cached_reads: false,
                     page_writers: 0,
+                    mappable_handles: 0,
+                    mapper: Author::Unknown,
                     appended_end: None,
                     lost_with: None,
                     before_shortening: None,

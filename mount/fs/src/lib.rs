@@ -40,6 +40,7 @@
 //!   of attributes.
 //! - After an absence, no data is changed until the open files are validated ([`write::validation`]).
 //! - A write is accepted only if there is space for it ([`state::space`]).
+//! - A change keeps the author of its call ([`as_author`]), whoever commits it.
 //! - Only the write-back queue predicts a decision of the cluster.
 //!
 //! Every operation must be polled to completion, so a caller that may be dropped must spawn it. An operation
@@ -110,7 +111,7 @@ pub use self::state::buffer as write_buffer;
 pub use self::state::recent_lookups::ThreadId;
 pub use self::state::unlinked::UnlinkedBy;
 pub use self::write_back::{DivertedDirectories, RecoveryDirectory, Safety, Saving, WriteBack};
-pub use quorumfs_client::{Cluster, ClusterExt, FreshChunk};
+pub use quorumfs_client::{Author, Cluster, ClusterExt, FreshChunk, as_author};
 pub use quorumfs_proto::Durability;
 
 /// The calls that are durable when they return, regardless of [`Durability`]. A mount with `dirsync` or

@@ -13,3 +13,4 @@ pub(crate) mod recent_lookups;
 pub(crate) mod space;
 pub(crate) mod tenure;
 pub(crate) mod unlinked;
+pub(crate) mod writers;

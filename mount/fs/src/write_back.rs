@@ -508,12 +508,15 @@ impl WriteBack {
 
     fn entries_of<'a>(&self, changes: impl IntoIterator<Item = &'a Change>, through: u64) -> Entries {
         let queue = &self.mount.leases.lock().queue;
-        let operations = changes.into_iter().flat_map(|change| queue.operations_of(change));
-        Entries {
-            operations: operations.collect(),
+        let mut entries = Entries {
             through,
-            appended: 0,
+            ..Entries::default()
+        };
+        for change in changes {
+            entries.authors.add(entries.operations.len(), &change.author);
+            entries.operations.extend(queue.operations_of(change));
         }
+        entries
     }
 
     /// Records that the entries up to `through` may have taken effect, if `error` leaves their outcome

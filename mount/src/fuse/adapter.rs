@@ -42,7 +42,7 @@ use crate::errno::errno;
 use crate::options::Access;
 use crate::statistics::{Statistics, Verb};
 use quorumfs_fs::interrupt::{Caller, Callers, InterruptedBy, run_interrupted};
-use quorumfs_fs::{AccessTime, Filesystem, Opened, PathStep, Pending};
+use quorumfs_fs::{AccessTime, Author, Filesystem, Opened, PathStep, Pending, as_author};
 
 /// A reply that can carry an error. It sends EIO if it is dropped unused.
 pub trait Refuse: Send + 'static {
@@ -344,7 +344,8 @@ impl FuseAdapter {
                 respond(reply, value);
             }
         };
-        run(&self.runtime, Box::pin(served));
+        let author = self.caller(request).uid().map_or(Author::Unknown, Author::Uid);
+        run(&self.runtime, Box::pin(as_author(author, served)));
     }
 
     fn begin_serving(&self, verb: Verb, request: &Request, inode: INodeNo, caller: Caller) -> Serving {

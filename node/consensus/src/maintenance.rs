@@ -29,7 +29,7 @@ use nix::sys::resource::{Resource, getrlimit};
 use openraft::async_runtime::WatchReceiver;
 use quorumfs_blocks::disk::reserve::Reserve;
 use quorumfs_blocks::disk::{Disk, reserve};
-use quorumfs_metadata::{LogBody, LogCommand};
+use quorumfs_metadata::LogCommand;
 use quorumfs_planner::thresholds::spare_bytes;
 use quorumfs_runtime::{Step, StepResult};
 
@@ -153,12 +153,12 @@ impl Consensus {
     /// Whether `command` is admitted although only the metadata reserve is free.
     pub(super) fn may_use_metadata_reserve(&self, command: &LogCommand, is_granted: bool) -> bool {
         let has_snapshots = || self.0.metadata.view().snapshots().next().is_some();
-        match &command.body {
+        match command.body.mutation() {
             _ if is_granted && self.has_metadata_reserve() => true,
-            LogBody::Call(call) if call.command.may_use_metadata_reserve() => {
+            Some(call) if call.command.may_use_metadata_reserve() => {
                 call.command.frees_space() || self.has_metadata_reserve()
             }
-            LogBody::Call(call) if call.command.adds_history() && has_snapshots() => false,
+            Some(call) if call.command.adds_history() && has_snapshots() => false,
             _ => !command.takes_space(),
         }
     }

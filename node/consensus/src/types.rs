@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use derive_more::Display;
-use quorumfs_proto::call::Mutation;
 use quorumfs_proto::{Addresses, ChunkBody, Command, Member, NewChunk, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -76,9 +75,11 @@ pub fn trace_requests<'a>(entries: impl IntoIterator<Item = &'a Entry>, step: &s
         return;
     }
     for entry in entries {
-        if let Some(LogBody::Call(Mutation { request, .. }) | LogBody::Refuse { request, .. }) =
-            body_of(entry)
-        {
+        let request = body_of(entry).and_then(|body| match body {
+            LogBody::Refuse { request, .. } => Some(request),
+            body => body.mutation().map(|mutation| &mutation.request),
+        });
+        if let Some(request) = request {
             let _request =
                 tracing::debug_span!(target: "requests", parent: None, "request", id = %request).entered();
             tracing::debug!(target: "requests", index = entry.log_id.index, "{step}");
@@ -114,10 +115,7 @@ pub fn body_of(entry: &Entry) -> Option<&LogBody> {
 
 /// Returns the client's command in `entry`.
 pub fn command_of(entry: &Entry) -> Option<&Command> {
-    match body_of(entry)? {
-        LogBody::Call(mutation) => Some(&mutation.command),
-        _ => None,
-    }
+    Some(&body_of(entry)?.mutation()?.command)
 }
 
 /// Returns `members` as openraft stores them.

@@ -25,6 +25,7 @@ use quorumfs_node_cluster::replication::Context;
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::command::Condition;
 use quorumfs_proto::durability::WriteBackSettings;
+use quorumfs_proto::journal::Attribution;
 use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::limits::COMMAND_OPERATIONS_MAX;
 use quorumfs_proto::lock::FileLocks;
@@ -133,6 +134,7 @@ impl LeaderCalls {
     pub async fn mutate(
         &self,
         mut mutation: Mutation,
+        by: &Attribution,
         token: Option<TokenId>,
         call: Option<LeaseCall>,
         request: &CallRequest,
@@ -222,7 +224,7 @@ impl LeaderCalls {
             info!(%session, "rejected a late removal, because another mount uses the file or does not respond");
             Box::pin(self.write_path.reject(mutation.request, FsError::Stale)).await
         } else {
-            self.rewriter.mutate(mutation).await
+            self.rewriter.mutate(mutation, by).await
         };
         work.has_succeeded = matches!(reply, ClientResponse::Outcome(Ok(_)));
         drop((claim, all_needed, late));

@@ -19,6 +19,7 @@ use anyhow::{anyhow, bail};
 use bytes::BytesMut;
 use futures::StreamExt as _;
 use quorumfs_proto::call::Mutation;
+use quorumfs_proto::journal::Attribution;
 use quorumfs_proto::limits::BLOCK_BYTES;
 use quorumfs_proto::{
     Chunk, ChunkBody, ChunkId, ClientResponse, Extent, FsError, NewChunk, Refusal, SessionId, Sha256,
@@ -97,13 +98,13 @@ impl Rewriter {
 
     /// Applies a client's mutation, compacting extents first if necessary.
     #[quorumfs_macros::compiled_once]
-    pub async fn mutate(&self, mutation: Mutation) -> ClientResponse {
+    pub async fn mutate(&self, mutation: Mutation, by: &Attribution) -> ClientResponse {
         let may_be_too_fragmented = mutation
             .command
             .signatures()
             .any(|signature| signature.content.is_some());
         let again = may_be_too_fragmented.then(|| mutation.clone());
-        let mut fragmented = match self.write_path.mutate(mutation).await {
+        let mut fragmented = match self.write_path.mutate(mutation, by).await {
             Ok(reply) => return reply,
             Err(fragmented) => fragmented,
         };
@@ -122,7 +123,7 @@ impl Rewriter {
                 why = format!(": {reason}");
                 break;
             }
-            match self.write_path.mutate(mutation.clone()).await {
+            match self.write_path.mutate(mutation.clone(), by).await {
                 Ok(reply) => return reply,
                 Err(again) => fragmented = again,
             }

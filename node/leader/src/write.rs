@@ -32,6 +32,7 @@ use quorumfs_flow::Activity;
 use quorumfs_proto::call::{Mutation, SessionState};
 use quorumfs_proto::chunk::FilePlace;
 use quorumfs_proto::command::NameUse;
+use quorumfs_proto::journal::Attribution;
 use quorumfs_proto::limits::{HELD_ASKED_MAX, QUEUE_BYTES_MAX};
 use quorumfs_proto::measure::Ending;
 use quorumfs_proto::session_client::sentence;
@@ -243,7 +244,11 @@ impl WritePath {
     /// [`TooFragmented`] if it would replace too many extents. Nothing was changed, and it can be retried
     /// after compaction.
     #[quorumfs_macros::compiled_once]
-    pub async fn mutate(&self, mutation: Mutation) -> Result<ClientResponse, TooFragmented> {
+    pub async fn mutate(
+        &self,
+        mutation: Mutation,
+        by: &Attribution,
+    ) -> Result<ClientResponse, TooFragmented> {
         let request = mutation.request;
         let command = &mutation.command;
         let within_bounds = command
@@ -303,7 +308,7 @@ impl WritePath {
             }
             // Only the log knows whether a rename needs space.
             let spare = (!self.context.consensus.has_room()).then(|| Box::new(mutation.clone()));
-            match self.decide(grant, LogBody::Call(mutation), &stored).await {
+            match self.decide(grant, self.body_of(mutation, by), &stored).await {
                 Ok(ApplyResult::TooFragmented(fragmented)) => return Err(fragmented),
                 // Usually a confirmation has only expired. Then no chunk is listed, and the client repeats
                 // just the command.
@@ -315,7 +320,7 @@ impl WritePath {
                 )
                 .into(),
                 Err(ProposeError::NoSpace) if !self.space.quorum_keeps_free(0) => {
-                    Box::pin(self.wait_for_log(spare)).await
+                    Box::pin(self.wait_for_log(spare, by)).await
                 }
                 Err(ProposeError::NoSpace) => self.reject(request, FsError::NoSpace).await,
                 decided => reply_to(decided),
@@ -327,18 +332,28 @@ impl WritePath {
         Ok(result)
     }
 
+    /// Returns the log entry of a client's mutation.
+    fn body_of(&self, mutation: Mutation, by: &Attribution) -> LogBody {
+        if self.context.feature_level() < level::JOURNAL {
+            return LogBody::Call(mutation);
+        }
+        LogBody::CallBy(mutation, Box::new(by.clone()))
+    }
+
     /// Waits for space for a mutation that the log has rejected. Without a copy of the mutation, the client
     /// must repeat it first.
-    async fn wait_for_log(&self, mutation: Option<Box<Mutation>>) -> ClientResponse {
+    async fn wait_for_log(&self, mutation: Option<Box<Mutation>>, by: &Attribution) -> ClientResponse {
         let repeat = ClientResponse::Refused(Refusal::PutAgain { chunks: Vec::new() });
         let Some(mutation) = mutation else { return repeat };
         match self.grant(&mutation, 0, || false).await {
             Grant::Nothing => self.reject(mutation.request, FsError::NoSpace).await,
             Grant::FreeSpace => repeat,
-            grant @ Grant::MetadataReserve => match self.decide(grant, LogBody::Call(*mutation), &[]).await {
-                Err(ProposeError::NoSpace) => repeat,
-                decided => reply_to(decided),
-            },
+            grant @ Grant::MetadataReserve => {
+                match self.decide(grant, self.body_of(*mutation, by), &[]).await {
+                    Err(ProposeError::NoSpace) => repeat,
+                    decided => reply_to(decided),
+                }
+            }
         }
     }
 
@@ -460,10 +475,9 @@ impl WritePath {
     ) -> Result<ApplyResult, ProposeError> {
         self.context.first_raise().await?;
         let stamp = self.context.stamps.stamp().await;
-        let inline_bytes = match &body {
-            LogBody::Call(mutation) => mutation.command.inline_bytes() as u64,
-            _ => 0,
-        };
+        let inline_bytes = body
+            .mutation()
+            .map_or(0, |mutation| mutation.command.inline_bytes() as u64);
         let began = Instant::now();
         let command = LogCommand { stamp, body };
         // The holders may have been replaced while the command waited for admission.

@@ -1,6 +1,8 @@
-//! The role of a certificate, which is a URI among its subject alternative names.
+//! The role of a certificate, which is a URI among its subject alternative names, and its name in the journal.
 
-use quorumfs_runtime::tls::uris_of;
+use quorumfs_proto::journal::Principal;
+use quorumfs_runtime::tls::issue::Subject;
+use quorumfs_runtime::tls::{fingerprint, uris_of};
 use rustls::pki_types::CertificateDer;
 
 /// The URI in the certificate of a node.
@@ -30,4 +32,13 @@ pub fn role_of(certificate: &CertificateDer<'_>) -> Role {
     } else {
         Role::Mount
     }
+}
+
+/// Returns the holder of a certificate, as the journal names it: by the name with which it was issued. One of
+/// a foreign CA may have none, and then goes by its first host, or by the beginning of its fingerprint.
+pub fn principal_of(certificate: &CertificateDer<'_>) -> Principal {
+    let Subject { name, hosts, .. } = Subject::of_der(certificate).unwrap_or_default();
+    let name = [name].into_iter().chain(hosts).find(|name| !name.is_empty());
+    let digest = || hex::encode(&fingerprint(certificate)[..8]);
+    Principal::certificate(name.unwrap_or_else(digest))
 }

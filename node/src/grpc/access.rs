@@ -28,6 +28,7 @@ use quorumfs_metadata::{MountToken, TokenId, View};
 use quorumfs_node_shared::node::{Components, NodeHandle};
 use quorumfs_node_shared::sightings::key_of;
 use quorumfs_proto::InodeNumber;
+use quorumfs_proto::journal::Principal;
 use quorumfs_proto::lease::{OtherNames, Recall, RecallScope};
 use quorumfs_runtime::tls::REVOKED;
 use quorumfs_wire::calls::ReplyStream;
@@ -36,7 +37,7 @@ use tonic::{Request, Status};
 
 use quorumfs_node_shared::filesystem_id::filesystem_id;
 use quorumfs_node_shared::identities::keeper::enforce_revocations;
-use quorumfs_node_shared::roles::Role;
+use quorumfs_node_shared::roles::{Role, principal_of};
 use quorumfs_node_shared::token_text::TokenText;
 
 const REMEDY: &str = "get a new one with `quorumfs token create NAME --mount`";
@@ -52,6 +53,8 @@ pub(super) struct Confinement {
 pub(super) struct Caller {
     pub(super) node: NodeHandle,
     pub(super) role: Role,
+    /// Its credential, as the journal names it.
+    pub(super) principal: Principal,
     /// `None` if the client may use the entire filesystem.
     pub(super) confinement: Option<Confinement>,
 }
@@ -66,9 +69,9 @@ pub(super) fn admit<T>(
     let is_revoked = is_revoked(request.extensions());
     let connection = connection_of(request.extensions());
     let machine = machine_of(request);
-    let certificate = machine
-        .as_ref()
-        .and_then(|_| certificate_of_client(request.extensions()));
+    let certificate = certificate_of_client(request.extensions());
+    let principal = certificate.as_ref().map_or(Principal::Nobody, principal_of);
+    let certificate = certificate.filter(|_| machine.is_some());
     async move {
         let note = |held| {
             if let Some(machine) = machine.clone() {
@@ -94,6 +97,7 @@ pub(super) fn admit<T>(
             return Ok(Arc::new(Caller {
                 node,
                 role,
+                principal,
                 confinement: None,
             }));
         };
@@ -111,6 +115,7 @@ pub(super) fn admit<T>(
         Ok(Arc::new(Caller {
             node,
             role: Role::Mount,
+            principal: Principal::Token(confinement.id.0),
             confinement: Some(confinement),
         }))
     }

@@ -10,6 +10,7 @@ use quorumfs_api::metrics::Origin;
 use quorumfs_metadata::{Failure, TokenId, UnlinkedReply, View};
 use quorumfs_proto::call::SessionState;
 use quorumfs_proto::command::Signature;
+use quorumfs_proto::journal::Claims;
 use quorumfs_proto::{
     ClientKind, ClientRequest, ClientResponse, FsError, InodeNumber, Operation, Refusal, SessionClient,
     SessionId, SessionSecret, Timestamp, codec, level, release,
@@ -19,6 +20,7 @@ use quorumfs_wire as wire;
 use tracing::error;
 
 use super::access::{Caller, Confinement};
+use super::attribution::attribution;
 use super::tickets::TicketKey;
 use quorumfs_node_leader::call_stream::CallStream;
 use quorumfs_node_leader::leases::LeaseCall;
@@ -264,9 +266,11 @@ impl Execution<'_> {
                         .await);
                 }
                 let call = self.begin_lease_call().await?;
+                let claims = Claims::received(&request.claims, mutation.command.operations.len());
+                let by = attribution(caller.role, &caller.principal, claims);
                 let (reply, lease) = parts
                     .calls
-                    .mutate(mutation, stream.token(), call, request)
+                    .mutate(mutation, &by, stream.token(), call, request)
                     .await?;
                 response.lease = lease;
                 Ok(reply)

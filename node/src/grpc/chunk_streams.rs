@@ -8,6 +8,7 @@ use quorumfs_client::OwnNode;
 use quorumfs_node_shared::node::{Node, NodeHandle};
 use quorumfs_node_shared::roles::Role;
 use quorumfs_proto::NodeId;
+use quorumfs_proto::journal::Principal;
 use quorumfs_proto::limits::{BLOCK_BYTES, CHUNK_BYTES_MAX};
 use quorumfs_wire::calls::{ReplyStream, Reports, answer_calls};
 use quorumfs_wire::{GetChunkRequest, GetChunkResponse, PutChunkRequest, PutChunkResponse};
@@ -74,6 +75,7 @@ impl ChunkStreams {
         Arc::new(Caller {
             node: self.node.clone(),
             role: Role::Node,
+            principal: Principal::Cluster,
             confinement: None,
         })
     }

@@ -3,6 +3,7 @@
 
 mod access;
 mod administration;
+mod attribution;
 mod calls;
 pub mod chunk_streams;
 mod chunks;

@@ -90,7 +90,9 @@ pub struct Attribution {
 impl Attribution {
     /// Returns the user ID of the operation at `position`.
     pub fn uid_at(&self, position: usize) -> Option<u32> {
-        let begun = self.uids.partition_point(|(from, _)| usize::from(*from) <= position);
+        let begun = self
+            .uids
+            .partition_point(|(from, _)| usize::from(*from) <= position);
         self.uids[..begun].last()?.1
     }
 }
@@ -166,9 +168,7 @@ impl NamedActor {
             ActorName::Machine(name) => self.is_machine(name),
             ActorName::Credential(name) => self.is_credential(name),
             ActorName::Uid(uid) => self.uid == Some(*uid),
-            ActorName::Any(name) => {
-                self.name() == *name || self.is_machine(name) || self.is_credential(name)
-            }
+            ActorName::Any(name) => self.name() == *name || self.is_machine(name) || self.is_credential(name),
         }
     }
 

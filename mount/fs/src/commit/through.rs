@@ -7,6 +7,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use quorumfs_client::Author;
 use quorumfs_proto::FsError;
 use quorumfs_proto::command::Privileges;
 
@@ -34,6 +35,7 @@ impl Committer {
             offset,
             data,
             privileges,
+            author: Author::current(),
             after: direct.last,
             outcome: OnceLock::new(),
         });

@@ -15,6 +15,7 @@ use std::ops::Range;
 use std::time::Instant;
 
 use bytes::Bytes;
+use quorumfs_client::as_author;
 use quorumfs_proto::command::{AttributeChanges, FileRange, Privileges, SetTime, Target};
 use quorumfs_proto::limits::{CHUNK_BYTES_MAX, EXTENTS_REPLY_MAX, FILE_BYTES_MAX, INLINE_BYTES_MAX};
 use quorumfs_proto::{Attributes, FsError, InodeNumber, Operation, OperationResult, Query, Reply};
@@ -294,9 +295,9 @@ impl Filesystem {
             .map_or(0, |attributes| attributes.size);
         data.truncate(usize::try_from(size.saturating_sub(offset)).unwrap_or(usize::MAX));
         if !data.is_empty() {
+            let writing = self.committer.write_pages(&file, offset, data);
             // The kernel treats the pages as clean even after an error.
-            self.committer
-                .write_pages(&file, offset, data)
+            as_author(file.open_inode.mapper(), writing)
                 .await
                 .inspect_err(|error| {
                     if !file.is_fenced() {

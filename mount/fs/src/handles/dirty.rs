@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::OptionFuture;
 use parking_lot::Mutex;
+use quorumfs_client::Author;
 use quorumfs_proto::command::Privileges;
 use quorumfs_proto::{FsError, InodeNumber, Name};
 use tokio::sync::Notify;
@@ -155,6 +156,7 @@ impl DirtyData {
         privileges: Privileges,
     ) {
         let attributes = self.attributes_of_write(privileges);
+        state.pending.note_writer(Author::current());
         let full = self.change(open_inode, state, |pending| {
             pending.write(offset, data, attributes)
         });
@@ -170,6 +172,7 @@ impl DirtyData {
         name: Option<(InodeNumber, Name)>,
     ) {
         let attributes = self.attributes_of_write(privileges);
+        state.pending.note_writer(Author::current());
         self.change(open_inode, state, |pending| pending.truncate(attributes, name));
     }
 
@@ -189,7 +192,7 @@ impl DirtyData {
         expects_more: bool,
     ) {
         self.change(open_inode, &mut open_inode.state.lock(), |pending| {
-            pending.hold_append(first, privileges, expects_more)
+            pending.hold_append(first, privileges, Author::current(), expects_more)
         });
     }
 
@@ -199,7 +202,7 @@ impl DirtyData {
         let committed = state.committed_size();
         open_inode.append_closed.notify_waiters();
         self.change(open_inode, &mut state, |pending| {
-            pending.join_append(data, privileges, committed)
+            pending.join_append(data, privileges, &Author::current(), committed)
         })
     }
 

@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use quorumfs_client::Author;
 use quorumfs_proto::{Attributes, FsError, SessionId};
 
 use super::SharedInode;
@@ -22,11 +23,18 @@ impl<Put> SharedInode<Put> {
         if flags.write {
             state.base.writer_opened();
         }
+        if flags.read && flags.write {
+            let opener = Author::current();
+            let is_only_one = state.mappable_handles == 0 || state.mapper == opener;
+            state.mapper = if is_only_one { opener } else { Author::Unknown };
+            state.mappable_handles += 1;
+        }
     }
 
     pub(super) fn handle_closed(&self, flags: OpenFlags) {
         let mut state = self.state.lock();
         state.page_writers -= u32::from(flags.writes_pages());
+        state.mappable_handles -= u32::from(flags.read && flags.write);
         if flags.write {
             state.base.writer_closed();
         }
@@ -133,6 +141,17 @@ impl<Put> SharedInode<Put> {
 
     pub(crate) fn has_queued_data(&self) -> bool {
         self.state.lock().pending.queued().is_some()
+    }
+
+    /// Returns the author of the pages that the kernel writes back from shared mappings. It does so through
+    /// any handle, whoever has modified them.
+    pub(crate) fn mapper(&self) -> Author {
+        self.state.lock().mapper.clone()
+    }
+
+    /// Returns the author of these buffered `packs`.
+    pub(crate) fn writer_of(&self, packs: &[Arc<Pack>]) -> Author {
+        self.state.lock().pending.writer_of(packs)
     }
 
     /// Returns the put that was started when `pack` was sealed.

@@ -12,6 +12,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorumfs_client::Author;
 use quorumfs_proto::FsError;
 use quorumfs_proto::command::Privileges;
 
@@ -26,6 +27,7 @@ pub struct WaitingWrite<File> {
     pub offset: u64,
     pub data: Bytes,
     pub privileges: Privileges,
+    pub author: Author,
     /// The last pack of the file's buffer that must be committed first.
     pub after: u64,
     pub outcome: OnceLock<Result<(), FsError>>,
@@ -69,7 +71,10 @@ impl<File> WaitingWrites<File> {
         let mut bytes = own.data.len();
         let joins = |other: &mut Arc<WaitingWrite<File>>| {
             bytes += other.data.len();
-            bytes <= GROUP_BYTES_MAX && other.privileges == own.privileges && other.after <= committed
+            bytes <= GROUP_BYTES_MAX
+                && other.privileges == own.privileges
+                && other.author == own.author
+                && other.after <= committed
         };
         group.extend(waiting.extract_if(.., joins).take(GROUP_WRITES_MAX - 1));
         group

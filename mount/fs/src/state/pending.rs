@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use quorumfs_client::Author;
 use quorumfs_proto::command::{AttributeChanges, Privileges};
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::limits::CHUNK_BYTES_MAX;
@@ -28,6 +29,7 @@ use quorumfs_proto::{Attributes, FsError, InodeNumber, Name, SessionId, Timestam
 use serde::{Deserialize, Serialize};
 
 use crate::state::buffer::{Pack, Scope, WriteBuffer};
+use crate::state::writers::Writers;
 
 /// The end of a prefix of the pending data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -78,6 +80,8 @@ pub struct HeldAppend {
     /// The second part; may be empty.
     pub second: Bytes,
     pub privileges: Privileges,
+    /// Who has written both parts.
+    pub author: Author,
     /// When the first part arrived; reset when the mount replies to that write.
     pub since: Instant,
     /// Whether a second part can be joined, with or without the commit lock. False once it is complete or
@@ -122,6 +126,7 @@ pub struct AwaitingSpace {
 #[derive(Debug)]
 pub struct PendingWrites<Put> {
     buffer: WriteBuffer,
+    writers: Writers,
     /// The last append, held because more of it may follow. It precedes the bytes in `buffer`.
     held_append: Option<HeldAppend>,
     /// Puts in flight or done, by the sequence of their pack.
@@ -155,6 +160,7 @@ impl<Put> Default for PendingWrites<Put> {
     fn default() -> Self {
         PendingWrites {
             buffer: WriteBuffer::default(),
+            writers: Writers::default(),
             held_append: None,
             puts: BTreeMap::new(),
             mtime: None,
@@ -204,6 +210,16 @@ impl<Put> PendingWrites<Put> {
         self.held_append.as_ref().map_or(0, |held| held.bytes() as u64)
     }
 
+    /// Records who makes the next write or truncation.
+    pub fn note_writer(&mut self, author: Author) {
+        self.writers.note(&self.buffer, author);
+    }
+
+    /// See [`Writers::of`].
+    pub fn writer_of(&self, packs: &[Arc<Pack>]) -> Author {
+        self.writers.of(packs)
+    }
+
     /// Buffers `data`, and returns the packs that have become full.
     pub fn write(&mut self, offset: u64, data: Bytes, attributes: WriteAttributes) -> Vec<Arc<Pack>> {
         self.note_change(attributes);
@@ -251,12 +267,13 @@ impl<Put> PendingWrites<Put> {
     }
 
     /// Holds an append that may be the first of two parts.
-    pub fn hold_append(&mut self, first: Bytes, privileges: Privileges, expects_more: bool) {
+    pub fn hold_append(&mut self, first: Bytes, privileges: Privileges, author: Author, expects_more: bool) {
         debug_assert!(self.held_append.is_none());
         self.held_append = Some(HeldAppend {
             first,
             second: Bytes::new(),
             privileges,
+            author,
             since: Instant::now(),
             is_open: true,
             expects_more,
@@ -264,15 +281,21 @@ impl<Put> PendingWrites<Put> {
         self.commit_later();
     }
 
-    /// Closes the held append. Joins `data` to it if both fit into one chunk and nothing was written beyond
-    /// the end of the first part meanwhile, and returns whether it did.
-    pub fn join_append(&mut self, data: &Bytes, privileges: Privileges, committed_size: u64) -> bool {
+    /// Closes the held append. Joins `data` to it if both have one author, fit into one chunk, and nothing
+    /// was written beyond the end of the first part meanwhile. Returns whether it did.
+    pub fn join_append(
+        &mut self,
+        data: &Bytes,
+        privileges: Privileges,
+        author: &Author,
+        committed_size: u64,
+    ) -> bool {
         let Some(held) = self.held_append.as_mut().filter(|held| held.is_open) else {
             return false;
         };
         held.is_open = false;
         let fits = held.bytes() + data.len() <= CHUNK_BYTES_MAX as usize;
-        if !fits || self.buffer.end() > committed_size + held.bytes() as u64 {
+        if !fits || held.author != *author || self.buffer.end() > committed_size + held.bytes() as u64 {
             return false;
         }
         held.second = data.clone();
@@ -511,10 +534,11 @@ impl<Put> PendingWrites<Put> {
         self.background.take()
     }
 
-    /// Returns the oldest packs up to `last` that fit into one command. They stay readable until they are
-    /// settled.
+    /// Returns the oldest packs up to `last` that fit into one command, and have one writer. They stay
+    /// readable until they are settled.
     pub fn batch(&self, last: u64) -> Vec<Arc<Pack>> {
         let mut packs = self.buffer.next_batch(last);
+        packs.truncate(self.writers.first_run(&packs));
         if self.awaiting_space.is_some() {
             packs.truncate(1);
         }
@@ -563,6 +587,7 @@ impl<Put> PendingWrites<Put> {
     /// Removes the packs up to `last`, which are committed, saved elsewhere or lost.
     pub fn settle(&mut self, last: u64) {
         self.buffer.remove_through(last);
+        self.writers.settle(last);
         self.puts = self.puts.split_off(&(last + 1));
         self.rewritten_names = self.rewritten_names.split_off(&(last + 1));
         if self

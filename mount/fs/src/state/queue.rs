@@ -7,6 +7,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
+use quorumfs_client::Author;
 use quorumfs_proto::extras::Extras;
 use quorumfs_proto::lease::Allowance;
 use quorumfs_proto::rules::xattrs::Access;
@@ -42,6 +43,9 @@ pub(crate) struct Change {
     pub(crate) removed: Option<InodeNumber>,
     /// The files that it removes, replaces or moves, with their content versions.
     pub(crate) versions: Vec<(InodeNumber, u64)>,
+    /// Who has made the call. Saved queues leave it out.
+    #[serde(skip)]
+    pub(crate) author: Author,
 }
 
 /// The reason why an operation may be deferred.

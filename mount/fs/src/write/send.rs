@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _, OptionFuture};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use quorumfs_client::FreshChunk;
-use quorumfs_client::has_time_limit;
+use quorumfs_client::{Author, Authors, has_time_limit};
 use quorumfs_proto::chunk::{Extent, FilePlace};
 use quorumfs_proto::command::{Condition, Privileges, SeenInode, Signature, Target};
 use quorumfs_proto::lease::Tenure;
@@ -89,6 +89,14 @@ impl<'a> Part<'a> {
     fn youngest_buffered(&self) -> Option<&Pack> {
         let last = self.packs.last().map(Arc::as_ref);
         last.filter(|_| self.source == Source::Buffer)
+    }
+
+    /// Returns who has written the packs. Those that bypass the buffer are sent by their own call.
+    fn author(&self) -> Author {
+        match self.source {
+            Source::Buffer => self.open_inode.writer_of(self.packs),
+            Source::Write(_) | Source::Append(_) => Author::current(),
+        }
     }
 
     fn settled(&self, entries: &Entries) -> SettledData {
@@ -177,6 +185,8 @@ impl ChunkRetries {
 pub(crate) struct Entries {
     /// The operations of the entries that change names or attributes.
     pub(crate) operations: Vec<Operation>,
+    /// Who has made them.
+    pub(crate) authors: Authors,
     /// The number of the last entry; 0 in a command without any.
     pub(crate) through: u64,
     /// The last of the queued packs whose data a late append carries; 0 in any other command.
@@ -281,6 +291,7 @@ impl Mount {
             self.require_no_conflict(parts, before)?;
             parts.iter().try_for_each(|part| self.may_commit(part))?;
             let mut command = Command::of(before.operations.clone());
+            let mut authors = before.authors.clone();
             let mut stored = Vec::new();
             let mut extents = Vec::with_capacity(parts.len());
             for ((part, chunks), attributes) in parts.iter().zip(&chunks).zip(attributes) {
@@ -291,6 +302,7 @@ impl Mount {
                     tracing::debug!(target: "chunks", chunk = %chunk.id(), inode = %part.open_inode.inode, "committing the chunk");
                 }
                 if !part.packs.is_empty() {
+                    authors.add(command.operations.len(), &part.author());
                     let write = part.operation(written.clone(), *attributes);
                     command
                         .operations
@@ -300,6 +312,9 @@ impl Mount {
             }
             let writes = command.operations.len();
             add(&mut command.operations);
+            if command.operations.len() > writes {
+                authors.add(writes, &Author::current());
+            }
             let resizes = command.signatures().skip(writes).any(Signature::reshapes);
             let may_overdraw = permit.tenure.is_some()
                 && !overdraws
@@ -322,7 +337,7 @@ impl Mount {
                 files: parts.iter().map(|part| part.settled(before)).collect(),
             });
             let error = match flight
-                .send(self.send_in_tenure(&permit, command, &stored, before.through))
+                .send(self.send_in_tenure(&permit, command, &authors, &stored, before.through))
                 .await
             {
                 Ok(Some(outcome)) => {

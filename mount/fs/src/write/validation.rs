@@ -21,7 +21,7 @@ use std::sync::Arc;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use quorumfs_client::ClusterExt as _;
 use quorumfs_client::FreshChunk;
-use quorumfs_client::{Report, has_time_limit};
+use quorumfs_client::{Author, Authors, Report, has_time_limit, with_authors};
 use quorumfs_proto::command::{Condition, NameUse};
 use quorumfs_proto::conflict::{Intent, Seen};
 use quorumfs_proto::lease::Tenure;
@@ -298,6 +298,7 @@ impl Mount {
         &self,
         permit: &Permit<'_>,
         mut command: Command,
+        authors: &Authors,
         stored: &[FreshChunk],
         through: u64,
     ) -> Result<Option<Outcome>, FsError> {
@@ -305,7 +306,7 @@ impl Mount {
         command
             .operations
             .extend(permit.tenure.map(Condition::Tenure).map(Operation::Require));
-        match self.leases.send_command(command, stored, through).await {
+        match with_authors(authors, self.leases.send_command(command, stored, through)).await {
             Ok(mut outcome) => {
                 if permit.tenure.is_some() {
                     outcome.results.pop();
@@ -325,14 +326,18 @@ impl Mount {
         stored: &[FreshChunk],
         began: &Period,
     ) -> Result<Outcome, FsError> {
+        let authors = Authors::only(Author::current());
         if !command.operations.iter().any(may_destroy) {
-            let sent = self.leases.send_command(command, stored, 0).await;
+            let sent = with_authors(&authors, self.leases.send_command(command, stored, 0)).await;
             return sent.inspect(|outcome| self.tenures.note_own(&outcome.touched));
         }
         loop {
             let permit = self.permit().await?;
             self.require_untouched(&command.operations, began).await?;
-            if let Some(outcome) = self.send_in_tenure(&permit, command.clone(), stored, 0).await? {
+            if let Some(outcome) = self
+                .send_in_tenure(&permit, command.clone(), &authors, stored, 0)
+                .await?
+            {
                 return Ok(outcome);
             }
         }

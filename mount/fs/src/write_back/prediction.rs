@@ -5,6 +5,7 @@
 //! never predicted.
 
 use bytes::Bytes;
+use quorumfs_client::Author;
 use quorumfs_proto::command::{NewInode, NewKind, RenameMode, Target};
 use quorumfs_proto::conflict::Seen;
 use quorumfs_proto::extras::{Extras, XATTRS_MAX};
@@ -138,6 +139,7 @@ pub(super) fn predict(
     };
     let mut change = Change {
         operations: [marker, operation.clone()],
+        author: Author::current(),
         inodes: Vec::new(),
         names: Vec::new(),
         predicted: Vec::new(),

@@ -19,7 +19,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorumfs_client::ClusterExt as _;
+use quorumfs_client::{ClusterExt as _, as_author};
 use quorumfs_proto::command::{AttributeChanges, NameUse, NewKind, Target};
 use quorumfs_proto::conflict::{Intent, Seen};
 use quorumfs_proto::rules::xattrs::Access;
@@ -534,11 +534,12 @@ impl WriteBack {
             appended: youngest.sequence,
             ..Entries::default()
         };
-        match self
-            .mount
-            .send_together(&[part], &entries, &|_| {}, Requester::Nobody)
-            .await
-        {
+        let sending = async {
+            self.mount
+                .send_together(&[part], &entries, &|_| {}, Requester::Nobody)
+                .await
+        };
+        match as_author(file.writer_of(&packs), sending).await {
             Err(FsError::NoSpace) => Err(FsError::NoSpace),
             sent => Ok(sent.is_ok()),
         }

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorumfs_client::Author;
 use quorumfs_proto::command::Privileges;
 use quorumfs_proto::{InodeNumber, Name, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -136,7 +137,7 @@ impl<Put> PendingWrites<Put> {
         if remainder.has_append
             && let Some(append) = &saved.append
         {
-            self.hold_append(append.clone(), remainder.privileges, false);
+            self.hold_append(append.clone(), remainder.privileges, Author::Unknown, false);
             self.close_append();
         }
         for pack in saved
