@@ -59,6 +59,7 @@
 //! - `history`†: records rates and events.
 //! - `identities`, `own-certificate`: with TLS, follow rotations of the CA, revoke keys, and renew the node's
 //!   certificate.
+//! - `journal-trimming`: expires, thins, caps and purges the journal of changes.
 //! - `leadership`: estimates the round trip to a majority, and transfers leadership to a better node.
 //! - `members`: detects a foreign cluster, changed addresses, and this node's removal.
 //! - `membership-promotions`: chooses the voters, and removes members.

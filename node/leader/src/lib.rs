@@ -11,6 +11,7 @@ pub mod client_connection;
 pub mod compaction;
 pub mod eviction;
 mod footprint;
+pub mod journal;
 pub mod leadership;
 pub mod leases;
 pub mod metrics;

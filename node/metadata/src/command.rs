@@ -23,6 +23,7 @@ use super::tokens::layouts::Token;
 use super::tokens::{ClusterKey, MountToken, TokenId};
 use crate::backups::JobChange;
 use crate::identities::{Credentials, Identities, Provenance};
+use crate::journal::steps::TrimStep;
 use crate::machines::CredentialId;
 use crate::snapshots::retention::{ClockReading, ScheduleState};
 
@@ -45,6 +46,7 @@ impl LogCommand {
             LogBody::Rewrite { .. } | LogBody::FillPlaces { .. } => true,
             LogBody::OpenSession { .. }
             | LogBody::RecordAct(..)
+            | LogBody::TrimJournal(_)
             | LogBody::EndSession { .. }
             | LogBody::ExpireSession { .. }
             | LogBody::DropDormantHolds(_)
@@ -566,6 +568,9 @@ pub enum LogBody {
     /// Records a successful administrative request in the journal. From [`level::JOURNAL`] on.
     #[display("record an act")]
     RecordAct(Box<Actor>, Box<Act>),
+    /// One step of trimming the journal, from [`super::JournalTrimmer`]. From [`level::JOURNAL`] on.
+    #[display("trim the journal")]
+    TrimJournal(TrimStep),
 }
 
 impl LogBody {
@@ -588,7 +593,7 @@ impl LogBody {
             LogBody::OpenClientSession { .. } => level::SESSION_FIELDS,
             LogBody::FillPlaces { .. } => level::PLACES,
             LogBody::EndLogin { .. } => level::LAPTOPS,
-            LogBody::CallBy(..) | LogBody::RecordAct(..) => level::JOURNAL,
+            LogBody::CallBy(..) | LogBody::RecordAct(..) | LogBody::TrimJournal(_) => level::JOURNAL,
             LogBody::Call(_)
             | LogBody::OpenSession { .. }
             | LogBody::EndSession { .. }

@@ -76,6 +76,8 @@ pub use command::{
 pub use compaction::fragments::{Run, Runs};
 pub use compaction::survey::{Move, Plan, Prepared, Survey, SurveyCursor};
 pub use fault::{Failure, StorageFault};
+pub use journal::steps::{TrimPlan, TrimStep};
+pub use journal::trimmer::JournalTrimmer;
 pub use limits::{CALL_FREED_EXTENTS_MAX, COMMAND_FREED_EXTENTS_MAX, RECLAIM_WORK_MAX, level};
 pub use lineage::{EntryKind, Lineage, LogPoint};
 pub use namespace::names::{ChunkFiles, FileSearch, NamedFile};

@@ -21,6 +21,7 @@ use quorumfs_node_cluster::replication::space::SpaceMonitor;
 use quorumfs_node_leader::calls::LeaderCalls;
 use quorumfs_node_leader::compaction::Compactor;
 use quorumfs_node_leader::eviction;
+use quorumfs_node_leader::journal;
 use quorumfs_node_leader::leadership::Leadership;
 use quorumfs_node_leader::leases::Leases;
 use quorumfs_node_leader::omissions::OmissionWorker;
@@ -101,6 +102,7 @@ pub(super) fn assemble(config: &Config, node: &Arc<Node>, state: OpenState) -> C
         metrics: node.metrics().clone(),
     });
     compactor.start();
+    journal::start(context, &write_path, &space);
     let calls = Arc::new(LeaderCalls {
         context: context.clone(),
         sessions: sessions.clone(),

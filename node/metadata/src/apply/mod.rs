@@ -231,6 +231,7 @@ impl RowWriter {
                 }
             }
             LogBody::PruneHistory { rows } => prune_history(self, rows)?,
+            LogBody::TrimJournal(step) => self.trim_journal(step)?,
         }
         Ok(ApplyResult::Done)
     }

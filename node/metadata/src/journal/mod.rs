@@ -9,4 +9,7 @@
 pub(crate) mod gaps;
 pub(crate) mod purge;
 pub(crate) mod segments;
+pub(crate) mod steps;
 pub(crate) mod tables;
+mod trim;
+pub(crate) mod trimmer;
