@@ -10,6 +10,7 @@ use quorumfs_proto::{ChunkId, FileKind, InodeNumber};
 
 use crate::fates::tables::{LastStates, Predecessors, VacatedPlaces};
 use crate::fault::StorageFault;
+use crate::journal::invariants::check_journal;
 use crate::places::invariants::check_places;
 use crate::quotas::tables::UnnamedBytes;
 use crate::snapshots::pruning::kept_extent;
@@ -35,7 +36,7 @@ struct Tally {
 type Tallies = BTreeMap<InodeNumber, Tally>;
 
 impl View {
-    /// Checks extents, chunk references, link counts, places and the records of unlinked inodes.
+    /// Checks extents, chunk references, link counts, places, the journal and the records of unlinked inodes.
     ///
     /// # Panics
     /// If an invariant does not hold.
@@ -44,6 +45,7 @@ impl View {
         check_extents(self)?;
         check_unnamed_bytes(self, &tallies)?;
         check_places(self)?;
+        check_journal(self)?;
         let mut remembered = self.collect_keys::<LastStates>(KeyRange::ALL, usize::MAX)?;
         remembered.extend(
             self.collect_keys::<Predecessors>(KeyRange::prefix(b"predecessor".as_slice()), usize::MAX)?,

@@ -28,9 +28,9 @@ pub(super) use keys::{Key, KeyBytes, owner};
 pub(super) use places::{InodePlace, PlaceChange};
 pub use records::{ChunkRecord, Position, Replicas, SessionRecord};
 pub(super) use records::{
-    Cut, DirentRecord, ExtentRecord, InodeRecord, LaneRecord, LastState, MetaRecord, NO_CHUNK, NumberBlock,
-    OPEN_END, OmissionKey, OmissionRecord, OrphanRecord, QuotaRecord, ScopeRecord, SnapshotCounter,
-    SnapshotLock, SnapshotSet, UnlinkedRecord, WalkRecord,
+    Cut, DirentRecord, EventStamp, ExtentRecord, InodeRecord, LaneRecord, LastState, MetaRecord, NO_CHUNK,
+    NumberBlock, OPEN_END, OmissionKey, OmissionRecord, OrphanRecord, QuotaRecord, ScopeRecord,
+    SnapshotCounter, SnapshotLock, SnapshotSet, StampDigest, UnlinkedRecord, WalkRecord,
 };
 pub(super) use sorted_names::{SortedDirectories, SortedEntry, SortedNames, SummarizedFiles, key_segment};
 pub(super) use versions::{Record, decode};

@@ -17,6 +17,8 @@ pub(crate) mod writer;
 
 use std::sync::Arc;
 
+use quorumfs_proto::call::Mutation;
+use quorumfs_proto::journal::Attribution;
 use quorumfs_proto::layout::{LayoutChange, LayoutTable};
 use quorumfs_proto::lease::ChangedInode;
 use quorumfs_proto::limits::LANES_MAX;
@@ -57,7 +59,7 @@ impl RowWriter {
                 effects.changed.push(ChangedInode::without_names(leased));
                 effects.changed_by = None;
             }
-            if let LogBody::Call(mutation) = &entry.body {
+            if let Some(mutation) = entry.body.mutation() {
                 let locks = mutation.command.changed_locks().into_iter();
                 effects.changed.extend(locks.map(ChangedInode::without_names));
             }
@@ -68,17 +70,8 @@ impl RowWriter {
     /// A rejection is returned to the proposer as an outcome.
     fn apply_body(&mut self, entry: &LogCommand) -> Result<ApplyResult, Failure> {
         match &entry.body {
-            LogBody::Call(mutation) => {
-                return self.decide(&mutation.request, |writer, low_water| {
-                    let result = Failure::split(
-                        writer.atomically(|writer| run(writer, mutation, low_water, entry.stamp)),
-                    )?;
-                    if writer.too_fragmented.is_none() && mutation.chunk_low_water > low_water {
-                        writer.raise_low_water(mutation.request.session, mutation.chunk_low_water)?;
-                    }
-                    Ok(result)
-                });
-            }
+            LogBody::Call(mutation) => return self.call(mutation, None, entry.stamp),
+            LogBody::CallBy(mutation, by) => return self.call(mutation, Some(by), entry.stamp),
             LogBody::Refuse { request, verdict } => return self.decide(request, |_, _| Ok(Err(*verdict))),
             LogBody::OpenSession { session, description } => {
                 return self.admit(
@@ -163,7 +156,10 @@ impl RowWriter {
                     };
                 }
             }
-            LogBody::RaiseFeatureLevel { level } => self.raise_feature_level(*level)?,
+            LogBody::RaiseFeatureLevel { level } => {
+                self.raise_feature_level(*level)?;
+                self.start_journal(entry.stamp)?;
+            }
             LogBody::Audit => {}
             LogBody::Settle {
                 inode,
@@ -180,7 +176,11 @@ impl RowWriter {
                 free_file(self, *inode, *work_max)?;
             }
             LogBody::CountForQuotas { entries_max } => count_for_quotas(self, *entries_max)?,
-            LogBody::FillPlaces { entries_max } => self.fill_places(*entries_max)?,
+            LogBody::FillPlaces { entries_max } => {
+                self.fill_places(*entries_max)?;
+                self.start_journal(entry.stamp)?;
+            }
+            LogBody::RecordAct(actor, act) => self.record_act(actor, act, entry.stamp)?,
             LogBody::WalkOmissions { work_max } => self.walk_omissions(*work_max)?,
             LogBody::FinishPurge { index, chunks } => self.finish_purge(*index, chunks)?,
             LogBody::NoteSilences { silences } => self.note_silences(silences),
@@ -234,6 +234,24 @@ impl RowWriter {
             LogBody::TrimJournal(step) => self.trim_journal(step)?,
         }
         Ok(ApplyResult::Done)
+    }
+
+    /// Applies a client's mutation, which the leader proposed at `stamp`.
+    fn call(
+        &mut self,
+        mutation: &Mutation,
+        attribution: Option<&Attribution>,
+        stamp: Timestamp,
+    ) -> Result<ApplyResult, Failure> {
+        self.decide(&mutation.request, |writer, low_water| {
+            let result = Failure::split(
+                writer.atomically(|writer| run(writer, mutation, attribution, low_water, stamp)),
+            )?;
+            if writer.too_fragmented.is_none() && mutation.chunk_low_water > low_water {
+                writer.raise_low_water(mutation.request.session, mutation.chunk_low_water)?;
+            }
+            Ok(result)
+        })
     }
 
     fn raise_feature_level(&mut self, level: u32) -> Result<(), StorageFault> {

@@ -2,6 +2,7 @@
 //! on this module.
 
 use quorumfs_proto::call::Mutation;
+use quorumfs_proto::journal::Attribution;
 use quorumfs_proto::rules::Rows as _;
 use quorumfs_proto::rules::names::directory;
 use quorumfs_proto::rules::team;
@@ -14,6 +15,7 @@ use crate::content::apply::{allocate, append, copy_range, replace_content, write
 use crate::fates::saves::{new_version, note_vacated};
 use crate::fates::succession::withdraw;
 use crate::fault::{Failure, StorageFault};
+use crate::journal::apply::events::Recorder;
 use crate::limits::{CALL_FREED_EXTENTS_MAX, COMMAND_FREED_EXTENTS_MAX, level};
 use crate::locks::files::{change_locks, reclaim_locks, reclaim_shared_locks};
 use crate::locks::paths::change_path_locks;
@@ -48,6 +50,7 @@ const COMMAND_ANCESTORS_MAX: u64 = if cfg!(test) { 40 } else { 16_384 };
 pub(super) fn run(
     writer: &mut RowWriter,
     mutation: &Mutation,
+    attribution: Option<&Attribution>,
     low_water: u64,
     stamp: Timestamp,
 ) -> Result<Outcome, Failure> {
@@ -87,7 +90,8 @@ pub(super) fn run(
     for chunk in &command.chunks {
         transaction.register_chunk(chunk, low_water)?;
     }
-    for operation in &command.operations {
+    let mut recorder = Recorder::new(&transaction, session, attribution, stamp);
+    for (position, operation) in command.operations.iter().enumerate() {
         transaction.writer.require_level(operation.signature().level)?;
         if let Operation::RecordWriteLeases { inodes, new_kinds } = operation {
             record_write_leases(&mut transaction, inodes, new_kinds)?;
@@ -118,7 +122,13 @@ pub(super) fn run(
             stamp,
         };
         settle_links(&mut transaction, &step)?;
+        if let Some(recorder) = &mut recorder {
+            recorder.note(&mut transaction, position, operation, &result)?;
+        }
         transaction.results.push(result);
+    }
+    if let Some(recorder) = recorder {
+        recorder.finish(&mut transaction)?;
     }
     if let Some(recalled) = recalled {
         assert_recalled(&transaction, command, &recalled);

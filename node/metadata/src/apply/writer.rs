@@ -13,6 +13,7 @@ use crate::backups::state::BackupState;
 use crate::command::{Effects, TooFragmented};
 use crate::fault::{Failure, StorageFault};
 use crate::identities::state::IdentityState;
+use crate::journal::start::Recording;
 use crate::objects::state::ObjectState;
 use crate::omissions::index::OmissionIndex;
 use crate::quotas::state::QuotaState;
@@ -217,6 +218,10 @@ impl RowWriter {
 
     pub(crate) fn quotas_mut(&mut self) -> &mut QuotaState {
         &mut self.view.summary.quotas
+    }
+
+    pub(crate) fn recording_mut(&mut self) -> &mut Recording {
+        &mut self.view.summary.recording
     }
 
     pub(crate) fn scopes_mut(&mut self) -> &mut ScopeIndex {

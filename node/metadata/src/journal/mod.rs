@@ -6,9 +6,12 @@
 //! - Each actor that a row, an act or a gap names has a row in `journal_actors`.
 //! - Snapshots preserve none of these tables.
 
+pub(crate) mod apply;
 pub(crate) mod gaps;
+pub(crate) mod invariants;
 pub(crate) mod purge;
 pub(crate) mod segments;
+pub(crate) mod start;
 pub(crate) mod steps;
 pub(crate) mod tables;
 mod trim;

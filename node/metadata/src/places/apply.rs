@@ -21,6 +21,8 @@ pub(crate) fn note_place(
     if transaction.writer.summary.feature_level >= level::PLACES {
         transaction.place_changes.push(PlaceChange {
             inode: entry.inode,
+            kind: entry.kind,
+            name: key.name.clone(),
             place: InodePlace::of(key, entry.kind),
             is_added,
         });

@@ -14,6 +14,7 @@ use super::overlay::Layers;
 use crate::backups::state::BackupState;
 use crate::fault::StorageFault;
 use crate::identities::state::IdentityState;
+use crate::journal::start::Recording;
 use crate::limits::check_feature_level;
 use crate::objects::state::ObjectState;
 use crate::omissions::index::OmissionIndex;
@@ -66,6 +67,7 @@ pub(crate) struct Summary {
     pub(crate) omissions: OmissionIndex,
     pub(crate) people: Arc<People>,
     pub(crate) quotas: QuotaState,
+    pub(crate) recording: Recording,
     pub(crate) scopes: Arc<ScopeIndex>,
     pub(crate) sessions: SessionState,
     pub(crate) snapshots: SnapshotCatalog,
@@ -97,6 +99,7 @@ impl Summary {
             omissions: OmissionIndex::load(layers)?,
             people: Arc::new(load_people(layers)?),
             quotas: QuotaState::load(layers)?,
+            recording: Recording::load(layers)?,
             scopes: Arc::new(ScopeIndex::load(layers)?),
             snapshots: SnapshotCatalog::load(layers)?,
             token_owners: load_owners(layers)?,

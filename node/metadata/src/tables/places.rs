@@ -41,6 +41,22 @@ impl InodePlace {
 /// An entry that a transaction has added or removed.
 pub(crate) struct PlaceChange {
     pub(crate) inode: InodeNumber,
+    pub(crate) kind: FileKind,
+    pub(crate) name: Name,
     pub(crate) place: InodePlace,
     pub(crate) is_added: bool,
+}
+
+impl PlaceChange {
+    pub(crate) fn directory(&self) -> InodeNumber {
+        match self.place {
+            InodePlace::File { directory, .. } => directory,
+            InodePlace::Directory { parent, .. } => parent,
+        }
+    }
+
+    /// Whether both concern the same name in the same directory.
+    pub(crate) fn has_name_of(&self, other: &PlaceChange) -> bool {
+        self.directory() == other.directory() && self.name == other.name
+    }
 }

@@ -76,6 +76,20 @@ pub(crate) struct InodeRecord {
     /// Where one of its names is, or its last one was. `None` if it never had one, and until an older inode
     /// has been filled in.
     pub(crate) place: Option<InodePlace>,
+    /// Its last events in the journal, if later changes may be merged into them. It is stored only with a
+    /// place.
+    pub(crate) stamp: Option<EventStamp>,
+}
+
+/// A digest of an actor, a second and the newest snapshot.
+pub(crate) type StampDigest = [u8; 6];
+
+/// Describes the last events of an inode; see [`crate::journal::apply`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EventStamp {
+    pub(crate) digest: StampDigest,
+    /// One bit for each kind of change that they cover.
+    pub(crate) kinds: u8,
 }
 
 /// The permissions and the directory with which an inode was deleted; see [`crate::fates`].
@@ -121,6 +135,7 @@ impl InodeRecord {
             exclusion: None,
             overwritten: 0,
             place: None,
+            stamp: None,
         }
     }
 

@@ -115,7 +115,7 @@ struct AttributeFields {
 }
 
 /// Layout 5 has the fields of [`InodeRecord`] in order, and is written for inodes with a place. Layout 4
-/// lacks that, and is written for files that were overwritten.
+/// lacks the place and the stamp, and is written for files that were overwritten.
 /// Layout 3 lacks that version. Layout 2 also lacks the exclusion, and is written for inodes without one.
 /// Layout 1 has only the first three fields, and reuses them: a directory stores its
 /// quota directory as the trim cursor and its removal cursor as a cut, and other inodes store their quota
@@ -127,7 +127,7 @@ impl Record for InodeRecord {
             let added = (self.quota_directory, self.removal_cursor);
             let fields = (attributes, &self.cuts, self.trim_cursor, added);
             if let Some(place) = &self.place {
-                return encode_checked_as(5, &(fields, self.exclusion, self.overwritten, place));
+                return encode_checked_as(5, &(fields, self.exclusion, self.overwritten, place, self.stamp));
             }
             match self.exclusion {
                 mark if self.overwritten > 0 => encode_checked_as(4, &(fields, mark, self.overwritten)),
@@ -159,11 +159,11 @@ impl Record for InodeRecord {
                 Ok(record)
             }
             2..=5 => {
-                let ((fields, exclusion, overwritten), place) = match version {
-                    2 => ((decode_fields(fields)?, None, 0), None),
-                    3 => decode_fields(fields).map(|(fields, mark)| ((fields, Some(mark), 0), None))?,
-                    4 => (decode_fields(fields)?, None),
-                    _ => decode_fields(fields).map(|(others, place)| (others, Some(place)))?,
+                let ((fields, exclusion, overwritten), place, stamp) = match version {
+                    2 => ((decode_fields(fields)?, None, 0), None, None),
+                    3 => decode_fields(fields).map(|(fields, mark)| ((fields, Some(mark), 0), None, None))?,
+                    4 => (decode_fields(fields)?, None, None),
+                    _ => decode_fields(fields).map(|(others, place, stamp)| (others, Some(place), stamp))?,
                 };
                 let (StoredAttributes(attributes), cuts, trim_cursor, (quota_directory, removal_cursor)) =
                     fields;
@@ -176,6 +176,7 @@ impl Record for InodeRecord {
                     exclusion,
                     overwritten,
                     place,
+                    stamp,
                 })
             }
             found => Err(DecodeError::UnknownVersion { found }),

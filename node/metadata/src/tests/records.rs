@@ -111,12 +111,21 @@ fn inode_rows_keep_their_released_bytes() {
             directory: InodeNumber(20),
             cookie: 21,
         }),
+        stamp: Some(EventStamp {
+            digest: [41, 42, 43, 44, 45, 46],
+            kinds: 7,
+        }),
         ..overwritten
     };
     assert_layout(
         &placed,
         level::PLACES,
-        &[&[5], &bytes, &[1, 30, 31, 32, 33, 0, 0, 17, 0, 20, 21]],
+        &[
+            &[5],
+            &bytes,
+            &[1, 30, 31, 32, 33, 0, 0, 17, 0, 20, 21],
+            &[1, 41, 42, 43, 44, 45, 46, 7],
+        ],
     );
 
     let (attributes, bytes) = sample(FileKind::Directory, 20);
@@ -148,7 +157,7 @@ fn inode_rows_keep_their_released_bytes() {
     assert_layout(
         &placed,
         level::PLACES,
-        &[&[5], &bytes, &[0, 0, 33, 1, 34, 1, 35, 36, 0, 1, 20, 1, b'd']],
+        &[&[5], &bytes, &[0, 0, 33, 1, 34, 1, 35, 36, 0, 1, 20, 1, b'd', 0]],
     );
 }
 

@@ -8,7 +8,7 @@ use quorumfs_proto::{InodeNumber, OperationResult};
 use crate::{Applied, ApplyResult, LogBody};
 
 pub fn assert_kept(body: &LogBody, applied: &Applied) {
-    let (LogBody::Call(mutation), ApplyResult::Outcome(Ok(outcome))) = (body, &applied.result) else {
+    let (Some(mutation), ApplyResult::Outcome(Ok(outcome))) = (body.mutation(), &applied.result) else {
         return;
     };
     let command = &mutation.command;
