@@ -31,6 +31,7 @@ mod people;
 mod places;
 mod quotas;
 mod ranges;
+mod recording;
 mod records;
 mod recounts;
 mod retained;
