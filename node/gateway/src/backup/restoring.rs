@@ -11,6 +11,7 @@ use quorumfs_proto::{InodeNumber, Operation};
 
 use super::settings::{facts_of, settings_of};
 use crate::files::access::Caller;
+use crate::files::authorship::{ActNote, Noted};
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body};
 use crate::files::path::decode_names;
@@ -46,7 +47,7 @@ pub(crate) async fn check_replaced_files(caller: Caller, body: ReceivedBody) -> 
 pub(crate) async fn override_locks(
     caller: Caller,
     body: ReceivedBody,
-) -> Result<Json<Vec<EndedLock>>, ApiError> {
+) -> Result<Noted<Json<Vec<EndedLock>>>, ApiError> {
     let example = r#"{"path": "app", "files": ["app/db"], "dry_run": false}"#;
     let request: OverriddenFiles = json_body(body, example)?;
     let to = decode_names(&request.path)?;
@@ -59,7 +60,15 @@ pub(crate) async fn override_locks(
     if !request.dry_run {
         overridden.end(&access).await?;
     }
-    Ok(Json(overridden.describe(&access)))
+    let note = if request.dry_run {
+        ActNote::Unchanged
+    } else {
+        ActNote::About {
+            subject: String::new(),
+            path: Some(to),
+        }
+    };
+    Ok(Noted(note, Json(overridden.describe(&access))))
 }
 
 /// Serves `ReviveMountTokens`.

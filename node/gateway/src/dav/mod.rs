@@ -36,6 +36,7 @@ use axum::response::{IntoResponse as _, Response};
 use http_body_util::Limited;
 use quorumfs_api::files::{MTIME_HEADER, OWNER_HEADER};
 use quorumfs_proto::FileKind;
+use quorumfs_proto::journal::Door;
 use quorumfs_proto::permissions::LIST;
 use quorumfs_proto::scope::Owner;
 
@@ -87,7 +88,7 @@ pub(super) async fn serve(caller: Caller, request: Request) -> Result<Response, 
     }
     let names = crate::files::names_of(request.uri())?;
     let call = Call {
-        access: caller.access().await?,
+        access: caller.access().await?.through(Door::WebDav),
         headers: request.headers().clone(),
     };
     let resource = call.resource(names).await?;

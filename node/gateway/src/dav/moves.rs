@@ -24,7 +24,7 @@ use super::resource::Resource;
 use super::syntax::headers::Depth;
 use super::unfinished::{Mark, awaited_home, is_unfinished};
 use crate::files::access::{
-    ATTEMPTS_MAX, Access, Caller, changed_each_time, fs_result, if_present, if_visible, is_outdated,
+    ATTEMPTS_MAX, Access, changed_each_time, fs_result, if_present, if_visible, is_outdated,
 };
 use crate::files::conditional::{Entry, Guard, Version};
 use crate::files::error::{ApiError, ErrorCode};
@@ -310,7 +310,7 @@ impl Call {
 impl Gateway {
     async fn administrators_call(&self) -> Result<Call, ApiError> {
         Ok(Call {
-            access: Caller::internal(&self.0, Rights::unchecked(&[])).access().await?,
+            access: self.access(Rights::unchecked(&[])).await?,
             headers: HeaderMap::new(),
         })
     }

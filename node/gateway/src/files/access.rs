@@ -1,7 +1,8 @@
 //! The filesystem as one HTTP request may use it: with its rights, and with a timeout.
 //!
-//! Invariant: only this module holds the filesystem, so a handler cannot skip a check. [`reads`] and
-//! [`changes`] have the calls, and [`check`], [`past`] and [`decision`] their rules.
+//! Invariant: only this module holds the filesystem, so a handler can neither skip a check nor make a change
+//! without its author. [`reads`] and [`changes`] have the calls, and [`check`], [`past`] and [`decision`]
+//! their rules.
 //!
 //! A mount blocks while there is no leader (guarantee P6), but an HTTP client needs a response. When a
 //! request stops waiting, its call finishes in the background so that nothing is left half done. Waits
@@ -32,7 +33,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quorumfs_flow::Activity;
 use quorumfs_fs::interrupt::run_interrupted;
-use quorumfs_fs::{Filesystem, Handle, Pending};
+use quorumfs_fs::{Author, Filesystem, Handle, Pending, as_author};
 use quorumfs_proto::durability::WriteBackSettings;
 use quorumfs_proto::journal::Door;
 use quorumfs_proto::query::TypedQuery;
@@ -199,7 +200,8 @@ impl Access {
                 "the user has been removed, or has lost access to a folder".into(),
             ));
         }
-        let call = call(Arc::clone(&self.filesystem));
+        let author = Author::Stated(Arc::new(self.caller.rights.author.clone()));
+        let call = as_author(author, call(Arc::clone(&self.filesystem)));
         self.wait_for(progress, ToEnd::with(call, as_interrupted)).await
     }
 

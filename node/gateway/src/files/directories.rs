@@ -14,7 +14,11 @@ use super::locate::{Directory, display_names, locate_directory};
 use super::rights::Rights;
 
 impl Gateway {
-    async fn access(&self, rights: Rights) -> Result<Access, ApiError> {
+    /// Returns the filesystem for one of the daemon's own routes.
+    pub(crate) async fn access(&self, mut rights: Rights) -> Result<Access, ApiError> {
+        if let Some(author) = &self.1 {
+            rights.author = author.clone();
+        }
         Caller::internal(&self.0, rights).access().await
     }
 

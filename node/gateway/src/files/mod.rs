@@ -5,6 +5,7 @@
 //! on a protocol's handlers, on consensus or on the node's peers.
 
 pub(crate) mod access;
+pub mod authorship;
 pub(crate) mod budget;
 pub mod buffered;
 pub(crate) mod chunk_buffers;
@@ -45,7 +46,7 @@ use futures::future::BoxFuture;
 use quorumfs_api::files::StatusPublicBucket;
 use quorumfs_fs::{Filesystem, FsOptions};
 use quorumfs_proto::quota::QuotaLimits;
-use quorumfs_proto::{InodeNumber, Name};
+use quorumfs_proto::{InodeNumber, Name, journal};
 use serde_json::Value;
 use tokio::sync::watch;
 
@@ -153,14 +154,15 @@ pub struct RestState {
     pub timeouts: ClientTimeouts,
 }
 
-/// The file API of a node. Its routers share one memory budget.
+/// The file API of a node. Its routers share one memory budget. The second field is the author of
+/// [`Gateway::on_behalf_of`].
 #[derive(Clone)]
-pub struct Gateway(pub(crate) Arc<Service>);
+pub struct Gateway(pub(crate) Arc<Service>, Option<journal::Actor>);
 
 impl Gateway {
     /// Creates the shared state. Must be called in a tokio runtime.
     pub fn new(state: &RestState) -> Gateway {
-        Gateway(Arc::new(Service {
+        let service = Service {
             node: state.clone(),
             idempotency: Arc::new(IdempotencyCache::new()),
             memory: MemoryBudget::default(),
@@ -169,7 +171,13 @@ impl Gateway {
             copies: RunningCopies::default(),
             access_xattrs: XattrCache::default(),
             sorted_keys: Arc::default(),
-        }))
+        };
+        Gateway(Arc::new(service), None)
+    }
+
+    /// Returns a gateway that attributes the directories which it creates, moves and opens to `author`.
+    pub fn on_behalf_of(&self, author: journal::Actor) -> Gateway {
+        Gateway(Arc::clone(&self.0), Some(author))
     }
 }
 

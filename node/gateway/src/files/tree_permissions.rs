@@ -16,7 +16,7 @@ use quorumfs_proto::rules::team::Permissions;
 use quorumfs_proto::{Acl, Attributes, FileKind, FsError, Name, Operation};
 
 use super::Gateway;
-use super::access::{ATTEMPTS_MAX, Access, Caller, changed_each_time, if_present, unless_outdated};
+use super::access::{ATTEMPTS_MAX, Access, changed_each_time, if_present, unless_outdated};
 use super::conditional::{Entry, Version};
 use super::error::{ApiError, CallError, ErrorCode};
 use super::locate::display_names;
@@ -67,6 +67,7 @@ pub(crate) async fn change_tree(
 ) -> Result<OpenedEntries, ApiError> {
     let mut administrator = access.clone();
     administrator.caller.rights = Rights {
+        author: access.caller.rights.author.clone(),
         validity: access.caller.rights.validity.clone(),
         ..Rights::unchecked(&[])
     };
@@ -219,7 +220,7 @@ impl Gateway {
         gid: u32,
         private: PrivateEntries,
     ) -> Result<OpenedEntries, ApiError> {
-        let access = Caller::internal(&self.0, Rights::unchecked(&[])).access().await?;
+        let access = self.access(Rights::unchecked(&[])).await?;
         let top = entry_at(&access, path).await?;
         let folder = top.found.as_ref().map(|found| found.inode);
         to_the_end(async move {

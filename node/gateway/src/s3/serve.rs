@@ -21,6 +21,7 @@ use axum::response::Response;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use quorumfs_proto::journal::{Door, Origin};
 use quorumfs_proto::{InodeNumber, Name, Timestamp};
 
 use super::options::{Identity, Intent, S3Options};
@@ -39,6 +40,7 @@ use super::{
 };
 use crate::connections::{ClientProgress, Requester};
 use crate::files::access::Caller;
+use crate::files::authorship::origin_of;
 use crate::files::{Rights, Service, media, origin};
 
 #[derive(Clone)]
@@ -61,6 +63,7 @@ struct Exchange {
     label: RequestLabel,
     progress: Arc<ClientProgress>,
     requester: Requester,
+    origin: Origin,
     operation: Operation,
     /// The headers that let a page of another origin read the response.
     cors: HeaderMap,
@@ -81,6 +84,7 @@ async fn serve(State(server): State<Server>, request: Request) -> Response {
         label: RequestLabel::new(parts.uri.path()),
         progress: ClientProgress::of(&parts, server.service.node.timeouts),
         requester: parts.extensions.get().cloned().unwrap_or_default(),
+        origin: origin_of(&parts.headers, &parts.extensions),
         operation: Operation::Unknown,
         cors: HeaderMap::new(),
         server,
@@ -145,7 +149,9 @@ impl Exchange {
         })
     }
 
-    fn caller(&self, rights: Rights) -> Caller {
+    fn caller(&self, mut rights: Rights) -> Caller {
+        rights.author.door = Door::S3;
+        rights.author.origin = self.origin.clone();
         Caller {
             service: Arc::clone(&self.server.service),
             progress: Arc::clone(&self.progress),

@@ -23,6 +23,7 @@ use quorumfs_proto::{FsError, Query, Timestamp};
 
 use super::catalog::{named_in, no_snapshot, snapshot_name};
 use crate::files::access::Caller;
+use crate::files::authorship::{ActNote, Noted};
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body, json_body_or_none};
 
@@ -48,7 +49,7 @@ pub(crate) async fn list(caller: Caller) -> Result<Json<SnapshotsView>, ApiError
 pub(crate) async fn create(
     caller: Caller,
     body: ReceivedBody,
-) -> Result<(StatusCode, Json<CreatedSnapshot>), ApiError> {
+) -> Result<Noted<(StatusCode, Json<CreatedSnapshot>)>, ApiError> {
     let NewSnapshot { name, before_restore } = json_body_or_none(body, r#"{"name": "before-upgrade"}"#)?;
     let access = caller.access().await?;
     let (made, unfinished) = match name {
@@ -78,7 +79,8 @@ pub(crate) async fn create(
         snapshot: (&made).into(),
         unfinished_tokens: unfinished.into_iter().map(|mount| mount.token).collect(),
     };
-    Ok((StatusCode::CREATED, Json(created)))
+    let note = ActNote::named(&made.name);
+    Ok(Noted(note, (StatusCode::CREATED, Json(created))))
 }
 
 /// Serves `GetSnapshot`.

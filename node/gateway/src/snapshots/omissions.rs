@@ -10,6 +10,7 @@ use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
 
 use crate::files::access::{Access, Caller, fs_result};
+use crate::files::authorship::{ActNote, Noted};
 use crate::files::error::{ApiError, ErrorCode};
 use crate::files::json_body::{ReceivedBody, json_body_or_none};
 use crate::files::locate::{display_names, find_entry};
@@ -96,7 +97,7 @@ pub(crate) async fn purge(
     caller: Caller,
     uri: Uri,
     body: ReceivedBody,
-) -> Result<(StatusCode, Json<Purged>), ApiError> {
+) -> Result<Noted<(StatusCode, Json<Purged>)>, ApiError> {
     let PurgeRequest { dry_run, skip_locked } = json_body_or_none(body, r#"{"dry_run": true}"#)?;
     let names = names_of(&uri)?;
     let access = caller.access().await?;
@@ -139,7 +140,12 @@ pub(crate) async fn purge(
     } else {
         StatusCode::ACCEPTED
     };
-    Ok((status, Json(purged)))
+    let note = if dry_run {
+        ActNote::Unchanged
+    } else {
+        ActNote::AsInUrl
+    };
+    Ok(Noted(note, (status, Json(purged))))
 }
 
 /// Serves `GetPurgeProgress`.

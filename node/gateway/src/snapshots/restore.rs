@@ -11,6 +11,7 @@ use axum::http::Uri;
 use axum::{Extension, Json};
 use quorumfs_api::files::StatusPublicBucket;
 use quorumfs_api::snapshots::{RestoreRequest, Restored, SnapshotView};
+use quorumfs_proto::journal::Door;
 use quorumfs_proto::snapshot::{Snapshot, SnapshotKind, UnfinishedMount, Version};
 use quorumfs_proto::{Attributes, FileKind, FsError, InodeNumber, Name};
 
@@ -56,7 +57,7 @@ pub(crate) async fn restore(
         return Err(ErrorCode::NotPermitted.because(message));
     }
     caller.rights.require_writable(&to)?;
-    let access = caller.access().await?.building();
+    let access = caller.access().await?.building().through(Door::Restore);
     let present = fs_result(access.resolve(&path).await)?.ok();
     let depth = usize::from(request.depth.unwrap_or(0)).min(path.len());
     let versions = access.history(&path, depth).await?;

@@ -16,6 +16,7 @@ use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::identities::{Credentials, Identities, Rotation, Stage};
 use quorumfs_metadata::machines::CredentialId;
 use quorumfs_node_cluster::replication::Context;
+use quorumfs_node_gateway::files::authorship::machine_of;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_proto::Timestamp;
@@ -24,7 +25,6 @@ use quorumfs_runtime::tls::issue::certificate_of_key;
 
 use super::leader::confirmed_view;
 use super::{RequestBody, parts};
-use crate::authorization::machine_of;
 use quorumfs_node_shared::identities::rules::{self, IdentityError};
 use quorumfs_node_shared::identities::{keeper, store};
 use quorumfs_node_shared::node::Node;

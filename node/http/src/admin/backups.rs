@@ -16,6 +16,7 @@ use quorumfs_api::endpoints;
 use quorumfs_metadata::backups::{JOBS_MAX, Job, JobChange, JobSettings};
 use quorumfs_metadata::{Credential, TokenId, TokenReach, TokenScope, View};
 use quorumfs_node_cluster::administration::AdminRequest;
+use quorumfs_node_gateway::files::authorship::{ActNote, Noted};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::rest::list::no_directory;
@@ -97,7 +98,7 @@ async fn add(
     State(node): State<Arc<Node>>,
     creator: Creator,
     body: RequestBody,
-) -> Result<(StatusCode, Json<NewBackupJob>), ApiError> {
+) -> Result<Noted<(StatusCode, Json<NewBackupJob>)>, ApiError> {
     let request: BackupJobRequest = json_body(body, r#"{"name": "vault", "interval_s": 86400}"#)?;
     let name = request.name;
     let directory = tokens::directory(&request.directory)?;
@@ -145,7 +146,8 @@ async fn add(
         token: token.to_string(),
         contact: contact(parts, &name).await?,
     };
-    Ok((StatusCode::CREATED, Json(added)))
+    let note = ActNote::named(&name);
+    Ok(Noted(note, (StatusCode::CREATED, Json(added))))
 }
 
 /// Serves `GetBackupJob`.

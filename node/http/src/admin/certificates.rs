@@ -17,6 +17,7 @@ use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::identities::{Authority, CertificateRecord, Credentials, Identities, Stage};
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_cluster::replication::report::host_of;
+use quorumfs_node_gateway::files::authorship::{ActNote, Noted};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_proto::{NodeId, Timestamp};
@@ -104,7 +105,7 @@ async fn issue(
     State(node): State<Arc<Node>>,
     Creator(provenance): Creator,
     body: RequestBody,
-) -> Result<Json<NewCertificate>, ApiError> {
+) -> Result<Noted<Json<NewCertificate>>, ApiError> {
     let CertificateRequest {
         name,
         role,
@@ -157,7 +158,8 @@ async fn issue(
         role = subject.role,
         "a certificate was issued"
     );
-    Ok(Json(NewCertificate { certificate }))
+    let note = ActNote::named(&subject.name);
+    Ok(Noted(note, Json(NewCertificate { certificate })))
 }
 
 /// Returns the CA for a new certificate with this `role`.
@@ -184,7 +186,10 @@ fn signer<'a>(
 }
 
 /// Serves `RevokeCertificate`.
-async fn revoke(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<AuthorityView>, ApiError> {
+async fn revoke(
+    State(node): State<Arc<Node>>,
+    body: RequestBody,
+) -> Result<Noted<Json<AuthorityView>>, ApiError> {
     let RevokeRequest {
         certificate,
         key,
@@ -215,7 +220,8 @@ async fn revoke(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json
     };
     let identities = store::update(context, &change).await.map_err(not_changed)?;
     keeper::enforce_revocations(context, &tls);
-    Ok(view_of(context, &tls, &identities))
+    let note = ActNote::named(format!("{holder}{}", if undo { " (undone)" } else { "" }));
+    Ok(Noted(note, view_of(context, &tls, &identities)))
 }
 
 /// Returns the key and the holder of a certificate in PEM format.

@@ -10,6 +10,7 @@ use quorumfs_api::nodes::{DiskRequest, LocalDisk, LocalDisks};
 
 use super::{RequestBody, parts};
 use quorumfs_node_cluster::config::disk_path;
+use quorumfs_node_gateway::files::authorship::{ActNote, Noted};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_shared::node::Node;
@@ -48,32 +49,41 @@ async fn list(State(node): State<Arc<Node>>) -> Result<Json<LocalDisks>, ApiErro
 }
 
 /// Serves `AddDisk`.
-async fn add(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<LocalDisks>, ApiError> {
+async fn add(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Noted<Json<LocalDisks>>, ApiError> {
     let (path, force) = decode(body)?;
+    let note = ActNote::named(format!("{} on node {}", path.display(), node.own().id.slot));
     parts(&node)?
         .disk_manager
         .add(path, force)
         .await
         .map_err(rejection)?;
-    list(State(node)).await
+    Ok(Noted(note, list(State(node)).await?))
 }
 
 /// Serves `DrainDisk`.
-async fn drain(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<LocalDisks>, ApiError> {
+async fn drain(
+    State(node): State<Arc<Node>>,
+    body: RequestBody,
+) -> Result<Noted<Json<LocalDisks>>, ApiError> {
     let (path, _) = decode(body)?;
+    let note = ActNote::named(format!("{} on node {}", path.display(), node.own().id.slot));
     parts(&node)?.disk_manager.drain(path).await.map_err(rejection)?;
-    list(State(node)).await
+    Ok(Noted(note, list(State(node)).await?))
 }
 
 /// Serves `ForgetDisk`.
-async fn forget(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<LocalDisks>, ApiError> {
+async fn forget(
+    State(node): State<Arc<Node>>,
+    body: RequestBody,
+) -> Result<Noted<Json<LocalDisks>>, ApiError> {
     let (path, force) = decode(body)?;
+    let note = ActNote::named(format!("{} on node {}", path.display(), node.own().id.slot));
     parts(&node)?
         .disk_manager
         .forget(path, force)
         .await
         .map_err(rejection)?;
-    list(State(node)).await
+    Ok(Noted(note, list(State(node)).await?))
 }
 
 fn decode(body: RequestBody) -> Result<(PathBuf, bool), ApiError> {

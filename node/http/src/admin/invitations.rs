@@ -19,6 +19,7 @@ use quorumfs_metadata::{TokenId, level};
 use quorumfs_node_cluster::administration::AdminError;
 use quorumfs_node_cluster::replication::Context;
 use quorumfs_node_gateway::files::Gateway;
+use quorumfs_node_gateway::files::authorship::{ActNote, Noted};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{display, joined};
@@ -103,7 +104,7 @@ async fn create(
     Extension(gateway): Extension<Gateway>,
     creator: Creator,
     body: RequestBody,
-) -> Result<(StatusCode, Json<NewInvitation>), ApiError> {
+) -> Result<Noted<(StatusCode, Json<NewInvitation>)>, ApiError> {
     let request: InvitationRequest = json_body(body, r#"{"mount": {"name": "desk", "scope": "write"}}"#)?;
     let seconds = request.seconds.unwrap_or(DEFAULT_SECONDS);
     if !(1..=SECONDS_MAX).contains(&seconds) {
@@ -198,13 +199,17 @@ async fn create(
     } else {
         text.encode()
     };
-    Ok((
-        StatusCode::CREATED,
-        Json(NewInvitation {
-            invitation,
-            warning,
-            view,
-        }),
+    let note = ActNote::named(&view.id);
+    Ok(Noted(
+        note,
+        (
+            StatusCode::CREATED,
+            Json(NewInvitation {
+                invitation,
+                warning,
+                view,
+            }),
+        ),
     ))
 }
 

@@ -21,6 +21,7 @@ use super::{RequestBody, parts};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_cluster::config::{check_weight, check_zone};
 use quorumfs_node_cluster::replication::report::encode_disk;
+use quorumfs_node_gateway::files::authorship::{ActNote, Noted};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_shared::node::{Components, Node};
@@ -55,14 +56,21 @@ async fn set_rebuild_after(
 async fn set_maintenance(
     State(node): State<Arc<Node>>,
     body: RequestBody,
-) -> Result<Json<LayoutView>, ApiError> {
+) -> Result<Noted<Json<LayoutView>>, ApiError> {
     let MaintenanceRequest { slot, seconds } = json_body(body, r#"{"slot": 2, "seconds": 86400}"#)?;
     let seconds = NonZeroU32::new(seconds);
-    forward(node, AdminRequest::SetMaintenance { slot, seconds }).await
+    let note = ActNote::named(slot);
+    Ok(Noted(
+        note,
+        forward(node, AdminRequest::SetMaintenance { slot, seconds }).await?,
+    ))
 }
 
 /// Serves `ChangeMember`.
-async fn set_member(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<LayoutView>, ApiError> {
+async fn set_member(
+    State(node): State<Arc<Node>>,
+    body: RequestBody,
+) -> Result<Noted<Json<LayoutView>>, ApiError> {
     let SetMemberRequest {
         slot,
         zone,
@@ -82,7 +90,8 @@ async fn set_member(State(node): State<Arc<Node>>, body: RequestBody) -> Result<
         zone,
         fixed_weight_bytes: weight_bytes,
     };
-    forward(node, request).await
+    let note = ActNote::named(slot);
+    Ok(Noted(note, forward(node, request).await?))
 }
 
 /// Has the leader make the change, and returns the resulting layout.

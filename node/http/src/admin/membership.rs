@@ -18,6 +18,7 @@ use super::leader::{LEADER_TIMEOUT, call_leader};
 use super::{RequestBody, parts};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_cluster::config::is_host_and_port;
+use quorumfs_node_gateway::files::authorship::{ActNote, Noted};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::{json_body, json_body_or_none};
 use quorumfs_node_shared::identities::keeper::await_revocations;
@@ -87,22 +88,23 @@ fn view(node: &Node) -> Result<MembershipView, ApiError> {
 async fn add(
     State(node): State<Arc<Node>>,
     body: RequestBody,
-) -> Result<(StatusCode, Json<MembershipView>), ApiError> {
+) -> Result<Noted<(StatusCode, Json<MembershipView>)>, ApiError> {
     let AddRequest { grpc_address } = json_body(body, r#"{"grpc_address": "HOST:PORT"}"#)?;
+    let note = ActNote::named(&grpc_address);
     if !is_host_and_port(&grpc_address) {
         return Err(ErrorCode::InvalidAddress.because(format!(
             "grpc_address '{grpc_address}' is not of the form HOST:PORT, as in 127.0.0.1:3030"
         )));
     }
     call_leader(&node, AdminRequest::AddMember(grpc_address)).await??;
-    Ok((StatusCode::ACCEPTED, Json(view(&node)?)))
+    Ok(Noted(note, (StatusCode::ACCEPTED, Json(view(&node)?))))
 }
 
 /// Serves `RemoveMembers`.
 async fn remove(
     State(node): State<Arc<Node>>,
     body: RequestBody,
-) -> Result<(StatusCode, Json<MembershipView>), ApiError> {
+) -> Result<Noted<(StatusCode, Json<MembershipView>)>, ApiError> {
     let RemoveRequest {
         slots,
         cancel,
@@ -136,7 +138,8 @@ async fn remove(
         status = StatusCode::ACCEPTED;
         Some(format!("{pending}. The removal continues in the background"))
     };
-    Ok((status, Json(view)))
+    let note = ActNote::named(format!("{slots:?}{}", if cancel { " (canceled)" } else { "" }));
+    Ok(Noted(note, (status, Json(view))))
 }
 
 /// Serves `SetReplicas`.
@@ -166,7 +169,10 @@ async fn set_replicas(
 }
 
 /// Serves `TransferLeader`.
-async fn transfer(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Json<TransferView>, ApiError> {
+async fn transfer(
+    State(node): State<Arc<Node>>,
+    body: RequestBody,
+) -> Result<Noted<Json<TransferView>>, ApiError> {
     let TransferRequest { slot } = json_body_or_none(body, r#"{"slot": 2}"#)?;
     let reply = call_leader(&node, AdminRequest::TransferLeadership { to: slot }).await??;
     // A status request that follows this one should show the new leader.
@@ -175,8 +181,12 @@ async fn transfer(State(node): State<Arc<Node>>, body: RequestBody) -> Result<Js
     consensus
         .within(NEWS_TIMEOUT, || known_leader() == Some(reply.leader_slot))
         .await;
-    Ok(Json(TransferView {
-        leader: reply.leader_slot,
-        previous_leader: reply.previous_leader_slot,
-    }))
+    let note = ActNote::named(reply.leader_slot);
+    Ok(Noted(
+        note,
+        Json(TransferView {
+            leader: reply.leader_slot,
+            previous_leader: reply.previous_leader_slot,
+        }),
+    ))
 }

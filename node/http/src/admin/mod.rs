@@ -33,13 +33,16 @@ mod webhook;
 
 use std::sync::Arc;
 
+use axum::extract::Request;
 use axum::http::header::{HeaderMap, ORIGIN};
+use axum::middleware::map_request;
 
 use super::parts;
 use quorumfs_consensus::transport::ClusterSecret;
 use quorumfs_metadata::{Failure, View};
 use quorumfs_node_gateway::files::error::ApiError;
 use quorumfs_node_gateway::files::json_body::ReceivedBody as RequestBody;
+use quorumfs_node_gateway::files::{Gateway, Rights};
 use quorumfs_node_gateway::rest::list::no_directory;
 use quorumfs_node_gateway::routes;
 use quorumfs_node_shared::node::{Components, Node};
@@ -97,7 +100,18 @@ pub fn routes(node: Arc<Node>, secret: Option<ClusterSecret>) -> routes::Routes 
         .merge(webhook::routes())
         .merge(internal::routes(secret))
         .with_body_limit(BODY_BYTES_MAX)
+        .layer(map_request(on_behalf_of_sender))
         .with_state(node)
+}
+
+/// Makes the sender of `request` the author of what its handler changes through the [`Gateway`].
+async fn on_behalf_of_sender(mut request: Request) -> Request {
+    let extensions = request.extensions_mut();
+    if let (Some(gateway), Some(rights)) = (extensions.get::<Gateway>(), extensions.get::<Rights>()) {
+        let gateway = gateway.on_behalf_of(rights.author.clone());
+        extensions.insert(gateway);
+    }
+    request
 }
 
 /// The handlers of a topic.

@@ -19,6 +19,7 @@ use quorumfs_metadata::{LinkState, LinkTarget, LogBody, TokenId};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::connections::is_navigation;
 use quorumfs_node_gateway::files::Gateway;
+use quorumfs_node_gateway::files::authorship::origin_of;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::path::decode_names;
 use quorumfs_node_gateway::rest::share::{
@@ -85,7 +86,8 @@ impl Links {
     async fn admit(&self, head: &Parts) -> Result<(Share, ValidLink), ApiError> {
         let parsed = head.uri.path().strip_prefix(PREFIX).and_then(Share::parse);
         let (share, signature) = parsed.ok_or_else(invalid_link)?;
-        let valid = self.authorizer.admit_link(&share, &signature).await?;
+        let mut valid = self.authorizer.admit_link(&share, &signature).await?;
+        valid.rights.author.origin = origin_of(&head.headers, &head.extensions);
         Ok((share, valid))
     }
 

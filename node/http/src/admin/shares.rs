@@ -21,6 +21,7 @@ use quorumfs_api::endpoints;
 use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::{Credential, Link, LogBody, TokenId, TokenScope, View};
 use quorumfs_node_cluster::administration::AdminRequest;
+use quorumfs_node_gateway::files::authorship::{ActNote, Noted};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body_or_none;
 use quorumfs_node_gateway::files::path::encode_path;
@@ -84,7 +85,7 @@ async fn create(
         ..
     }: Parts,
     body: RequestBody,
-) -> Result<(StatusCode, Json<NewShare>), ApiError> {
+) -> Result<Noted<(StatusCode, Json<NewShare>)>, ApiError> {
     let request: ShareRequest = json_body_or_none(body, r#"{"seconds": 3600}"#)?;
     let seconds = request.seconds.unwrap_or(SECONDS_DEFAULT);
     if !(1..=SECONDS_MAX).contains(&seconds) {
@@ -169,7 +170,8 @@ async fn create(
         expires: rfc3339(expires),
         token_id: (id != NOBODY).then(|| format!("{:016x}", id.0)),
     };
-    Ok((StatusCode::CREATED, Json(created)))
+    let note = ActNote::named(&created.id);
+    Ok(Noted(note, (StatusCode::CREATED, Json(created))))
 }
 
 /// Returns the token that issues the links of `caller`. Callers without a stored token use a common one,

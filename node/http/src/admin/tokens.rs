@@ -37,6 +37,7 @@ use crate::authorization::rights::personal_rights;
 use crate::authorization::{Authorizer, Caller, Person};
 use quorumfs_node_cluster::administration::AdminRequest;
 use quorumfs_node_gateway::files::Gateway;
+use quorumfs_node_gateway::files::authorship::{ActNote, Noted};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{ListPrefix, display, joined};
@@ -114,7 +115,7 @@ async fn create(
     creator: Creator,
     headers: HeaderMap,
     body: RequestBody,
-) -> Result<(StatusCode, Json<NewToken>), ApiError> {
+) -> Result<Noted<(StatusCode, Json<NewToken>)>, ApiError> {
     let mut request: TokenRequest = json_body(body, r#"{"name": "backup", "scope": "read"}"#)?;
     request.directory = typed(request.directory);
     if let Some(Extension(Person {
@@ -137,7 +138,8 @@ async fn create(
     if person.is_none() {
         created.view.created_by = creators(&creator.0);
     }
-    Ok((StatusCode::CREATED, Json(created)))
+    let note = ActNote::named(format!("{} {}", created.view.id, created.view.name));
+    Ok(Noted(note, (StatusCode::CREATED, Json(created))))
 }
 
 /// Validates `request`, and creates an API token or a mount token with the ID and secret in `text`. Once the
@@ -465,7 +467,7 @@ async fn grant(
     State(node): State<Arc<Node>>,
     Extension(gateway): Extension<Gateway>,
     Path((id, name)): Path<(String, String)>,
-) -> Result<StatusCode, ApiError> {
+) -> Result<Noted<StatusCode>, ApiError> {
     let [name] = &directory(&name)?[..] else {
         return Err(ErrorCode::InvalidPath
             .because("only a directory at the top level can be granted")
@@ -493,7 +495,11 @@ async fn grant(
             .hint("if that is intended, create a token with --directory"));
     }
     gateway.grant_directory(id.0, name).await?;
-    Ok(StatusCode::NO_CONTENT)
+    let note = ActNote::About {
+        subject: format!("{:016x}", id.0),
+        path: Some(vec![name.clone()]),
+    };
+    Ok(Noted(note, StatusCode::NO_CONTENT))
 }
 
 /// Serves `SetContactKey`.

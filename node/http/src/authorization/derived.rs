@@ -21,6 +21,7 @@ use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::rest::share::{Share, Signature, invalid_link};
 use quorumfs_node_gateway::s3::syntax::error::{Code, S3Error};
 use quorumfs_node_gateway::s3::{Credentials, Identity, Intent, PublicBucket};
+use quorumfs_proto::journal::{Door, Principal};
 use quorumfs_proto::{InodeNumber, Name, Sha256, Timestamp};
 use subtle::ConstantTimeEq as _;
 
@@ -28,7 +29,7 @@ use super::freshness::REVOCATION_DELAY_MAX;
 use super::own_token::OwnToken;
 use super::requirement::Requirement;
 pub(crate) use super::rights::NO_SECRET;
-use super::rights::rights_of;
+use super::rights::{rights_of, unchecked_rights};
 use super::{Authorizer, Permission, mac, refused, request_token, unreadable};
 use quorumfs_node_shared::node::Node;
 use quorumfs_node_shared::token_text::parse_token_id;
@@ -145,10 +146,16 @@ impl Authorizer {
             return Err(invalid_link());
         }
         let now = Timestamp::from(SystemTime::now());
-        let Some(rights) = rights.filter(|_| now.seconds < share.expires_s) else {
+        let Some(mut rights) = rights.filter(|_| now.seconds < share.expires_s) else {
             return Err(ErrorCode::LinkExpired
                 .because("this link has expired")
                 .hint("ask its sender for a new one"));
+        };
+        rights.author.door = Door::Link;
+        rights.author.principal = Principal::Link {
+            issuer: share.issuer,
+            // A link without an ID accepts no uploads.
+            id: share.id.unwrap_or_default(),
         };
         let link = match share.id {
             Some(id) => self.stored_link(issuer, TokenId(id)).await?,
@@ -187,7 +194,11 @@ impl Authorizer {
         // buckets mean.
         let Some(id) = access_key.and_then(parse_token_id) else {
             return match access_key {
-                _ if self.is_open() => Ok(identity(None, TokenScope::Write, Rights::unchecked(&[]))),
+                _ if self.is_open() => Ok(identity(
+                    None,
+                    TokenScope::Write,
+                    unchecked_rights(Principal::Nobody, &[]),
+                )),
                 Some(_) => Err(unknown()),
                 None => Err(Code::AccessDenied.because(format!("the request is not signed; {REMEDY}"))),
             };

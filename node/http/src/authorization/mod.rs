@@ -14,8 +14,12 @@
 //! ([`own_token`]). With `--open`, no request needs a credential. S3 keys and share links are [`derived`]
 //! from tokens. The token of a backup job has no scope: it permits only the endpoints that declare
 //! `backup_jobs`.
+//!
+//! The journal attributes a request's changes to its credential, and records the administrative ones
+//! ([`acts`]).
 
 pub(crate) mod accounts;
+mod acts;
 pub(crate) mod derived;
 mod freshness;
 pub(crate) mod login;
@@ -43,29 +47,32 @@ use quorumfs_metadata::machines::CredentialId;
 use quorumfs_metadata::people::{Holding, People};
 use quorumfs_metadata::{ClusterKey, Credential, TokenId, TokenScope, View};
 use quorumfs_node_shared::sightings::key_of;
+use quorumfs_proto::Name;
+use quorumfs_proto::journal::Principal;
 use quorumfs_proto::scope::Owner;
-use quorumfs_proto::{Machine, Name, machine};
 use quorumfs_runtime::this_machine;
 use quorumfs_runtime::tls::{ClientCertificate, REVOKED};
 use ring::hmac;
 use tracing::{error, warn};
 
+use self::acts::PendingAct;
 use self::freshness::{Freshness, REVOCATION_DELAY_MAX};
 use self::own_token::OwnToken;
 use self::passwords::Passwords;
 use self::presented::{Basic, cookies};
 use self::requirement::{Requirement, Target, first_segment};
-use self::rights::rights_of;
+use self::rights::{rights_of, unchecked_rights};
 use super::parts;
 use quorumfs_node_cluster::logging::RecentMessages;
 use quorumfs_node_gateway::connections::Requester;
 use quorumfs_node_gateway::dav::is_same_name;
+use quorumfs_node_gateway::files::authorship::{machine_of, origin_of};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::origin::{OwnCredential, is_from_own_script, needs_preflight};
 use quorumfs_node_gateway::files::path::{display, joined};
 use quorumfs_node_gateway::files::{MountCertificate, Rights, Unprivileged};
 use quorumfs_node_shared::node::{Node, OPEN_WARNING};
-use quorumfs_node_shared::roles::{Role, role_of};
+use quorumfs_node_shared::roles::{Role, principal_of, role_of};
 use quorumfs_node_shared::token_text::TokenText;
 
 /// The name of the cookie that stores a browser's token.
@@ -320,7 +327,7 @@ impl Authorizer {
             return if self.own.as_ref().is_some_and(|own| own.is(token)) {
                 Ok(Admission {
                     scope: TokenScope::Admin,
-                    rights: Rights::unchecked(&[]),
+                    rights: unchecked_rights(Principal::AdminToken(self.node.own().id.slot), &[]),
                     person: None,
                 })
             } else {
@@ -396,6 +403,21 @@ impl Authorizer {
         })
     }
 
+    /// Returns the valid credential that says most about the sender of a request which needs no token. A
+    /// certificate may be that of a shared machine, and all administrators of a node share its admin token.
+    fn principal_shown(&self, request: &Request) -> Principal {
+        let token = request_token(request.headers()).ok().flatten();
+        let admission = token.and_then(|token| self.permission(&token).ok());
+        let certificate = request.extensions().get::<Arc<ClientCertificate>>();
+        match (
+            admission.map(|admission| admission.rights.author.principal),
+            certificate.filter(|shown| shown.is_accepted()),
+        ) {
+            (None | Some(Principal::AdminToken(_)), Some(shown)) => principal_of(&shown.certificate),
+            (of_token, _) => of_token.unwrap_or(Principal::Nobody),
+        }
+    }
+
     /// Returns the settings of the backup job whose token the request has, if any.
     fn backup_job(&self, headers: &HeaderMap) -> Option<JobSettings> {
         let token = request_token(headers).ok()??;
@@ -456,11 +478,6 @@ impl Authorizer {
 
 fn mac(key: &ClusterKey, parts: [&[u8]; 3]) -> hmac::Tag {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key.0), &parts.concat())
-}
-
-/// Returns the machine that the client reports.
-pub(crate) fn machine_of(headers: &HeaderMap) -> Option<Machine> {
-    Machine::of_header(headers.get(machine::HEADER)?.as_bytes())
 }
 
 fn unreadable(fault: impl std::fmt::Display) -> ApiError {
@@ -536,8 +553,10 @@ async fn check(
             return Err(ErrorCode::NotPermitted.because(message).hint("use another token"));
         }
         request.extensions_mut().insert(Unprivileged);
-        request.extensions_mut().insert(Rights::unchecked(&job.directory));
-        return Ok(next.run(request).await);
+        let token = request_token(request.headers())?;
+        let principal = token.map_or(Principal::Nobody, |token| Principal::Token(token.id.0));
+        let rights = unchecked_rights(principal, &job.directory);
+        return Ok(run(&authorizer, target, rights, request, next).await);
     }
     if authorizer.is_open() {
         // The machine of a removed job must not run a new job with the same name.
@@ -547,7 +566,7 @@ async fn check(
         {
             authorizer.permission(&token)?;
         }
-        return run_as_owner(&authorizer, request, next).await;
+        return run_as_owner(&authorizer, target, request, next).await;
     }
     // Parse paths and queries only after the client has authenticated.
     if let Some(role) = accepted_role(&request)
@@ -557,7 +576,7 @@ async fn check(
             request.extensions_mut().insert(MountCertificate);
         }
         request.extensions_mut().insert(Caller::Certificate);
-        return run_as_owner(&authorizer, request, next).await;
+        return run_as_owner(&authorizer, target, request, next).await;
     }
     let Some(token) = request_token(request.headers())? else {
         let certificate = request.extensions().get::<Arc<ClientCertificate>>();
@@ -592,8 +611,29 @@ async fn check(
     if let Some(person) = person {
         request.extensions_mut().insert(person);
     }
+    Ok(run(&authorizer, target, rights, request, next).await)
+}
+
+/// Runs a request that has been permitted with `rights`.
+async fn run(
+    authorizer: &Authorizer,
+    target: Target,
+    mut rights: Rights,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    rights.author.origin = origin_of(request.headers(), request.extensions());
+    let act = match target {
+        Target::Declared(route) => PendingAct::of(route, &request, &rights.author),
+        Target::WebDav | Target::Unserved(_) => None,
+    };
     request.extensions_mut().insert(rights);
-    Ok(next.run(request).await)
+    let mut response = next.run(request).await;
+    if let Some(act) = act.filter(|_| response.status().is_success()) {
+        let note = response.extensions_mut().remove();
+        act.record(&authorizer.node, note).await;
+    }
+    response
 }
 
 /// Returns the role in the connection's certificate, if it has one that is still accepted.
@@ -624,15 +664,15 @@ fn depends_on_token(authorizer: &Authorizer, target: Target, request: &Request) 
 /// nevertheless.
 async fn run_as_owner(
     authorizer: &Authorizer,
-    mut request: Request,
+    target: Target,
+    request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    let owner = authorizer.owner(request.headers())?;
-    request.extensions_mut().insert(Rights {
-        owner,
-        ..Rights::unchecked(&[])
-    });
-    Ok(next.run(request).await)
+    let rights = Rights {
+        owner: authorizer.owner(request.headers())?,
+        ..unchecked_rights(authorizer.principal_shown(&request), &[])
+    };
+    Ok(run(authorizer, target, rights, request, next).await)
 }
 
 /// Returns the name of a scope, as in JSON.

@@ -8,7 +8,6 @@
 //! - A wrong password that its client repeats is no new guess: it waits for nobody, and delays nobody.
 
 use std::collections::HashMap;
-use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -21,6 +20,7 @@ use icu_normalizer::ComposingNormalizerBorrowed;
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use quorumfs_node_gateway::connections::{Activity, ClientAddress};
+use quorumfs_node_gateway::files::authorship::forwarded_address;
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_proto::Sha256;
 use subtle::ConstantTimeEq as _;
@@ -55,21 +55,11 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn of(headers: &HeaderMap, extensions: &Extensions) -> Client {
-        let last = |list: &HeaderValue| {
-            list.to_str()
-                .ok()?
-                .rsplit(',')
-                .next()?
-                .trim()
-                .parse::<IpAddr>()
-                .ok()
-        };
-        let forwarded = headers.get_all("x-forwarded-for").iter().next_back();
         Client {
             address: extensions
                 .get::<Arc<Activity>>()
                 .map(|connection| connection.address()),
-            forwarded: forwarded.and_then(last).map(ClientAddress::from),
+            forwarded: forwarded_address(headers),
         }
     }
 }
@@ -266,7 +256,7 @@ mod tests {
 
     fn client(host: u8) -> Client {
         Client {
-            address: Some(IpAddr::from([10, 0, 0, host]).into()),
+            address: Some(std::net::IpAddr::from([10, 0, 0, host]).into()),
             forwarded: None,
         }
     }

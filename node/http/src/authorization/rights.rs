@@ -11,6 +11,7 @@ use quorumfs_node_gateway::files::{Actor, Reach, Rights, Validity};
 use quorumfs_node_shared::node::Node;
 use quorumfs_node_shared::people::folders::unreadable;
 use quorumfs_proto::folder::Folder;
+use quorumfs_proto::journal::Principal;
 use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{Name, Sha256, Timestamp};
 
@@ -44,10 +45,11 @@ pub(super) fn rights_of(
         if !home.is_empty() {
             rights.horizon = rights.horizon.max(Some(token.created));
         }
+        rights.author.principal = Principal::Token(id.0);
         rights.validity = Some(validity(node, view.people().epoch, id, access));
         return Ok(Some(rights));
     }
-    let mut rights = Rights::unchecked(&home);
+    let mut rights = unchecked_rights(Principal::Token(id.0), &home);
     rights.owner = token.owner;
     // The token of share links stands for administrators and certificates.
     if token.scope < TokenScope::Admin && token.secret != NO_SECRET {
@@ -59,6 +61,13 @@ pub(super) fn rights_of(
         }
     }
     Ok(Some(rights))
+}
+
+/// Returns [`Rights::unchecked`] for the holder of `principal`.
+pub(super) fn unchecked_rights(principal: Principal, home: &[Name]) -> Rights {
+    let mut rights = Rights::unchecked(home);
+    rights.author.principal = principal;
+    rights
 }
 
 /// Returns the rights of a user within `home`.

@@ -62,6 +62,7 @@ endpoints! {
     RestoreS3Metadata<'a> {
         route: Put "/s3-metadata/{*path}",
         requires: Cluster(Admin),
+        recorded: Never,
         parameters: { path: &'a [u8] = "The file or directory" },
         body: &'a SavedMetadata,
         response: RestoredMetadata,
@@ -86,6 +87,7 @@ endpoints! {
     CheckReplacedFiles<'a> {
         route: Post "/restores/replaced-files",
         requires: Cluster(Admin),
+        recorded: Never,
         body: &'a ReplacedFiles,
         statuses: [
             204 => "No mount writes or locks them",

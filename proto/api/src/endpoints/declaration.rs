@@ -8,7 +8,7 @@
 /// |---|---|
 /// | `derive` | A trait for the request's type |
 /// | `route` | The methods and the path |
-/// | `empty_path`, `requires`, `backup_jobs` | See [`Route`](super::Route) |
+/// | `empty_path`, `requires`, `backup_jobs`, `recorded` | See [`Route`](super::Route) |
 /// | `parameters` | The request's fields with their descriptions. Those that the path lacks form the query. `as` gives a narrower [`Format`](super::description::Format) |
 /// | `headers` | The headers of the request |
 /// | `body` | The JSON body, which is the request's field `body` |
@@ -27,6 +27,7 @@ macro_rules! endpoints {
                 $(empty_path: $empty_path:expr,)?
                 requires: $access:ident $(($scope:ident))?,
                 $(backup_jobs: $backup_jobs:ident,)?
+                $(recorded: $recorded:ident,)?
                 $(parameters: { $($field:ident: $type:ty = $meaning:literal $(as $format:expr)?),+ $(,)? },)?
                 $(headers: $headers:expr,)?
                 $(body: &$body_lifetime:lifetime $body:ident,)?
@@ -56,6 +57,7 @@ macro_rules! endpoints {
                         empty_path: endpoints!(@first $([&$empty_path])? [&[]]),
                         requires: route::RequiredAccess::$access $(($crate::access::Scope::$scope))?,
                         backup_jobs: endpoints!(@first $([route::BackupJobs::$backup_jobs])? [route::BackupJobs::Refused]),
+                        recorded: endpoints!(@first $([route::Recorded::$recorded])? [route::Recorded::IfAdministrative]),
                     };
 
                     const DECLARATION: description::Declaration = description::Declaration {

@@ -366,6 +366,7 @@ endpoints! {
     CreateShare<'a> {
         route: Post "/shares/{*path}",
         requires: Path(Read),
+        recorded: Always,
         parameters: { path: &'a [u8] = "The path: percent-encoded names, separated by slashes" },
         body: &'a ShareRequest,
         response: NewShare,

@@ -39,7 +39,7 @@ pub use self::mounts::*;
 pub use self::node::*;
 pub use self::pages::*;
 pub use self::request::{Argument, Encoded, Raw, Request};
-pub use self::route::{BackupJobs, Method, RequiredAccess, Route};
+pub use self::route::{BackupJobs, Method, Recorded, RequiredAccess, Route};
 pub use self::snapshots::*;
 pub use self::tokens::*;
 pub use self::users::*;

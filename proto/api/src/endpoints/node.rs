@@ -148,6 +148,7 @@ endpoints! {
     TestWebhook {
         route: Post "/webhook/test",
         requires: Cluster(Admin),
+        recorded: Never,
         response: WebhookTest,
         statuses: [
             200 => "The receivers have accepted the message",

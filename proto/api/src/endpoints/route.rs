@@ -57,6 +57,19 @@ pub enum BackupJobs {
     All,
 }
 
+/// Whether the journal records the successful requests of an endpoint as acts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recorded {
+    /// If it is a change that takes an administrator, or that concerns tokens. This is the default.
+    IfAdministrative,
+    /// Although it needs no administrator.
+    Always,
+    /// Always, but without what it was about.
+    WithoutSubject,
+    /// Never: it changes nothing, or a program sends it periodically or for each file.
+    Never,
+}
+
 /// The methods, the path and the required access of an endpoint.
 ///
 /// Other crates can read a route, but cannot make one:
@@ -83,6 +96,8 @@ pub struct Route {
     pub requires: RequiredAccess,
     /// The backup jobs that may use it all the same.
     pub backup_jobs: BackupJobs,
+    /// See [`Route::is_act`].
+    pub recorded: Recorded,
 }
 
 const WILDCARD: &str = "/{*path}";
@@ -101,6 +116,27 @@ impl Route {
         let ending = (self.path.strip_suffix(WILDCARD)).and_then(|stem| pattern.strip_prefix(stem));
         let has_pattern = self.path == pattern || ending.is_some_and(|end| self.empty_path.contains(&end));
         has_pattern && (self.has_method(method) || (method == "HEAD" && self.has_method("GET")))
+    }
+
+    /// Whether the journal records its successful requests. The reports of backup jobs are no acts.
+    pub fn is_act(&self) -> bool {
+        let is_administrative = match self.requires {
+            RequiredAccess::Public => false,
+            RequiredAccess::Tokens => true,
+            RequiredAccess::ListedDirectory(scope)
+            | RequiredAccess::Path(scope)
+            | RequiredAccess::Parent(scope)
+            | RequiredAccess::Cluster(scope)
+            | RequiredAccess::AllFiles(scope) => scope == Scope::Admin,
+        };
+        let is_read = self.has_method("GET") || self.has_method("HEAD");
+        match self.recorded {
+            Recorded::IfAdministrative => {
+                is_administrative && !is_read && self.backup_jobs == BackupJobs::Refused
+            }
+            Recorded::Always | Recorded::WithoutSubject => true,
+            Recorded::Never => false,
+        }
     }
 
     /// Whether `method` is one of [`Route::methods`].

@@ -151,6 +151,7 @@ endpoints! {
         route: Post "/snapshot-purge/{*path}",
         empty_path: ["/"],
         requires: AllFiles(Admin),
+        recorded: WithoutSubject,
         parameters: { path: &'a [u8] = "The file or directory, which may have been deleted" },
         body: &'a PurgeRequest,
         response: Purged,

@@ -89,3 +89,29 @@ fn the_document_has_the_declared_operations() {
     assert!(ids.contains("\"head_upload_path\""));
     assert!(document["components"]["schemas"]["ErrorBody"]["properties"]["hint"].is_object());
 }
+
+#[test]
+fn acts_are_the_changes_of_administrators_and_credentials() {
+    for route in [
+        AddUser::ROUTE,
+        SetQuota::ROUTE,
+        DeleteSnapshot::ROUTE,
+        PurgePath::ROUTE,
+        CreateToken::ROUTE,
+        RevokeToken::ROUTE,
+        CreateShare::ROUTE,
+    ] {
+        assert!(route.is_act(), "{route:?}");
+    }
+    for route in [
+        ListCertificates::ROUTE,
+        Upload::ROUTE,
+        LogIn::ROUTE,
+        FinishBackup::ROUTE,
+        ReplicateChunk::ROUTE,
+        SetContactKey::ROUTE,
+        TestWebhook::ROUTE,
+    ] {
+        assert!(!route.is_act(), "{route:?}");
+    }
+}

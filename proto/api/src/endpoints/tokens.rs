@@ -110,6 +110,7 @@ endpoints! {
     SetContactKey<'a> {
         route: Put "/contact-key",
         requires: Cluster(Admin),
+        recorded: Never,
         body: &'a ContactKeyRequest,
         statuses: [
             204 => "The key was replaced",

@@ -9,6 +9,7 @@ use quorumfs_api::endpoints;
 use quorumfs_api::people::{GroupChange, GroupRequest, GroupView, MembershipLimits, NewGroup};
 use quorumfs_metadata::people::{Draft, Group};
 use quorumfs_node_gateway::files::Gateway;
+use quorumfs_node_gateway::files::authorship::{ActNote, Noted};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{display, joined};
@@ -129,7 +130,7 @@ async fn add(
     State(node): State<Arc<Node>>,
     Extension(gateway): Extension<Gateway>,
     body: RequestBody,
-) -> Result<(StatusCode, Json<NewGroup>), ApiError> {
+) -> Result<Noted<(StatusCode, Json<NewGroup>)>, ApiError> {
     let request: GroupRequest = json_body(body, r#"{"name": "office", "directory": "office"}"#)?;
     let _turn = begin_addition().await;
     let folder = WantedFolder::find(&gateway, request.directory, request.quota_bytes).await?;
@@ -163,7 +164,8 @@ async fn add(
     if known.is_some() {
         end_links_beyond_reach(&node).await?;
     }
-    Ok((StatusCode::CREATED, Json(added)))
+    let note = ActNote::named(name);
+    Ok(Noted(note, (StatusCode::CREATED, Json(added))))
 }
 
 /// Serves `ChangeGroup`.

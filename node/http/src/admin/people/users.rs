@@ -16,6 +16,7 @@ use quorumfs_api::time::rfc3339;
 use quorumfs_metadata::people::{Draft, FolderNames, Password, People, User};
 use quorumfs_metadata::{Failure, TokenId, View};
 use quorumfs_node_gateway::files::Gateway;
+use quorumfs_node_gateway::files::authorship::{ActNote, Noted};
 use quorumfs_node_gateway::files::error::{ApiError, ErrorCode};
 use quorumfs_node_gateway::files::json_body::json_body;
 use quorumfs_node_gateway::files::path::{display, joined};
@@ -86,7 +87,7 @@ async fn add(
     creator: Creator,
     headers: HeaderMap,
     body: RequestBody,
-) -> Result<(StatusCode, Json<PasswordLink>), ApiError> {
+) -> Result<Noted<(StatusCode, Json<PasswordLink>)>, ApiError> {
     let request: UserRequest = json_body(body, r#"{"name": "anna", "groups": ["office"]}"#)?;
     let parts = parts(&node)?;
     let _turn = begin_addition().await;
@@ -134,7 +135,8 @@ async fn add(
     gateway.provide_home(&home, owner, request.quota_bytes).await?;
     update(&parts.context, &addition).await?;
     let link = issue_link(&node, &authorizer, name, creator, urls.for_links(&headers)).await?;
-    Ok((StatusCode::CREATED, Json(link)))
+    let note = ActNote::named(name);
+    Ok(Noted(note, (StatusCode::CREATED, Json(link))))
 }
 
 /// Whether the existing directory `found` may become the home of `owner`. Even an empty one has snapshots.
