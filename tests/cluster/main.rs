@@ -117,6 +117,14 @@ mod http {
     mod webdav;
 }
 
+/// The journal of changes, and the undo of one actor's changes.
+mod journal {
+    mod actors;
+    pub(crate) mod office;
+    mod ransomware;
+    mod reading;
+}
+
 /// The examples and the reference of the manual.
 mod manual {
     pub(crate) mod examples;

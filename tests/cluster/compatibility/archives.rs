@@ -11,7 +11,9 @@ use std::path::{Path, PathBuf};
 use quorumfs_metadata::{MetadataStore, level};
 use quorumfs_tests::environment::{HANG, wait_for};
 use quorumfs_tests::healing::assert_same_metadata;
-use quorumfs_tests::{Cluster, Sandbox, shell};
+use quorumfs_tests::{Cluster, Mount, Sandbox, posix, shell};
+
+use crate::journal::office::{actor_of, entries, wait_for_journal};
 
 fn archive_of(release: &str) -> PathBuf {
     let archives = Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/compatibility/archives");
@@ -31,8 +33,8 @@ fn open<'a>(sandbox: &'a Sandbox, release: &str, slots: &[usize]) -> Cluster<'a>
     cluster
 }
 
-/// Compares the files with those that `release` has stored, and then writes one more.
-fn assert_intact_and_writable(sandbox: &Sandbox, cluster: &Cluster, release: &str) {
+/// Compares the files with those that `release` has stored, and then writes one more. Returns the mount.
+fn assert_intact_and_writable(sandbox: &Sandbox, cluster: &Cluster, release: &str) -> Mount {
     let mount = cluster.mount();
     shell(&format!(
         r#"archive='{}' described='{}'; cd '{}'
@@ -49,13 +51,24 @@ fn assert_intact_and_writable(sandbox: &Sandbox, cluster: &Cluster, release: &st
         reader.get("/files?prefix=rest/").expect(&[200]);
         reader.get("/download/new").expect(&[403]);
     }
+    mount
+}
+
+/// The directory `rest` is from the archive, so its place is known only after the upgrade.
+fn assert_changes_are_recorded(cluster: &Cluster, mount: Mount) {
+    let node = cluster.http(cluster.leader());
+    wait_for_journal(node);
+    posix::write_synced(&mount.path("rest/recorded"), b"text").expect("write");
+    let log = entries("rest", |url| node.get(url));
+    assert_eq!(actor_of(&log, "created", "rest/recorded")["through"], "mount");
 }
 
 fn assert_opens(release: &str) {
     {
         let sandbox = Sandbox::light(&format!("archive-{release}"));
         let cluster = open(&sandbox, release, &[1, 2, 3]);
-        assert_intact_and_writable(&sandbox, &cluster, release);
+        let mount = assert_intact_and_writable(&sandbox, &cluster, release);
+        assert_changes_are_recorded(&cluster, mount);
         check_upgraded_metadata(&cluster);
     }
     for missing in 1..=3 {
@@ -77,6 +90,7 @@ fn assert_opens(release: &str) {
         });
         cluster.wait_voters(&[1, 2, 3], HANG);
         cluster.wait_at_rest();
+        wait_for_journal(cluster.http(missing));
         assert_same_metadata(&cluster);
         check_upgraded_metadata(&cluster);
     }

@@ -22,6 +22,7 @@ use quorumfs_tests::{Cluster, Mount, Random, Sandbox, posix, shell};
 use serde_json::{Value, json};
 
 use crate::databases::fences;
+use crate::journal::office::{actor_of, entries, wait_for_journal};
 use crate::manual::examples::programs;
 use crate::s3::access::{create_token, keys_of, text};
 use crate::s3::multipart;
@@ -157,7 +158,12 @@ fn upgrade(name: &str, replace: impl FnOnce(&Cluster<'_>, &Mount)) {
     tree::assert_equal(&original, &new.path("tree"));
     tree::assert_equal(&original, &new.path(".snapshots/before/tree"));
 
+    // The journal also names a mount of the previous release, whose session is older than the journal.
+    wait_for_journal(cluster.http(1));
     posix::write_synced(&confined.path("after"), b"after").expect("write");
+    let log = entries("laptop", |url| cluster.http(1).get(url));
+    assert_eq!(actor_of(&log, "created", "laptop/after")["name"], "kept");
+
     let confined_again = token.mount(&sandbox, "");
     assert_eq!(fs::read(confined_again.path("before")).expect("read"), b"before");
     assert_eq!(fs::read(confined_again.path("after")).expect("read"), b"after");
