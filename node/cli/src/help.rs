@@ -3,7 +3,7 @@
 //! Clap lists subcommands in one block, so the groups are rendered into its template. Tests keep both tables
 //! complete and valid.
 
-use clap::{Command, CommandFactory as _};
+use clap::{Arg, Command, CommandFactory as _};
 
 use crate::arguments::Arguments;
 
@@ -80,13 +80,24 @@ const EXAMPLES: [&str; 43] = [
     "kubernetes manifest --snapshots",
 ];
 
+/// Stands for the connection options in the help of each command.
+const SEE_CONNECTION: &str = "`quorumfs help` lists the connection options, such as --node and --config.";
+
 /// Returns the definition of the command line, with its help.
 pub fn command(version: &'static str) -> Command {
     let command = Arguments::command().version(version);
     let template = template(&command);
+    // Clap passes a global option only to the commands that lack it, so hidden copies take its place there.
+    let connection = command.get_arguments().filter(|option| is_for_connection(option));
+    let hidden = Vec::from_iter(connection.map(|option| option.clone().hide(true)));
     command
         .help_template(template)
-        .mut_subcommands(|command| with_examples(command, ""))
+        .mut_subcommands(|command| with_footer(command.args(hidden.clone()), ""))
+}
+
+/// Of the global options, only those of the connection have a heading.
+fn is_for_connection(option: &Arg) -> bool {
+    option.is_global_set() && option.get_help_heading().is_some()
 }
 
 fn template(command: &Command) -> String {
@@ -111,21 +122,21 @@ fn template(command: &Command) -> String {
     )
 }
 
-/// Adds the examples to `command` and its subcommands. `parents` are the words before its name, each followed
-/// by a space.
-fn with_examples(command: Command, parents: &str) -> Command {
+/// Adds the examples and [`SEE_CONNECTION`] to `command` and its subcommands. `parents` are the words before
+/// its name, each followed by a space.
+fn with_footer(command: Command, parents: &str) -> Command {
     let words = format!("{parents}{} ", command.get_name());
-    let command = command.mut_subcommands(|command| with_examples(command, &words));
+    let command = command.mut_subcommands(|command| with_footer(command, &words));
     let lines: String = EXAMPLES
         .iter()
         .filter(|example| format!("{example} ").starts_with(&words))
         .map(|example| format!("\n  quorumfs {example}"))
         .collect();
     if lines.is_empty() {
-        return command;
+        return command.after_help(SEE_CONNECTION);
     }
     let header = *command.get_styles().get_header();
-    command.after_help(format!("{header}Examples:{header:#}{lines}"))
+    command.after_help(format!("{header}Examples:{header:#}{lines}\n\n{SEE_CONNECTION}"))
 }
 
 #[cfg(test)]
@@ -156,18 +167,24 @@ mod tests {
     }
 
     #[test]
-    fn own_options_come_first() {
-        let help = help("restore");
-        let parts = [
-            "--dry-run",
-            "Connection options:",
-            "--node",
-            "--tls-key",
-            "Examples:",
-        ];
-        assert!(
-            parts.map(|part| help.find(part).expect(part)).is_sorted(),
-            "{help}"
-        );
+    fn connection_options_are_listed_once() {
+        assert_eq!(help("").matches("--tls-key").count(), 1);
+        for words in ["restore", "snapshot", "snapshot create"] {
+            let help = help(words);
+            assert!(help.contains("--json") && !help.contains("--tls-key"), "{help}");
+            assert!(help.trim_end().ends_with(SEE_CONNECTION), "{help}");
+        }
+    }
+
+    #[test]
+    fn connection_options_work_in_every_position() {
+        for line in [
+            "quorumfs --node a:1 snapshot create now",
+            "quorumfs snapshot --node a:1 create now",
+            "quorumfs snapshot create now --node a:1",
+        ] {
+            let matches = command("0").try_get_matches_from(line.split(' ')).expect(line);
+            assert_eq!(matches.get_one::<String>("node").expect(line), "a:1");
+        }
     }
 }

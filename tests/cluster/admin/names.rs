@@ -206,7 +206,7 @@ fn names_stay_text() {
         terminal.create(variable, script, names(&mut random));
     }
     wait_for("the status shows the mount", HANG, || {
-        terminal.run("quorumfs status || true").contains("mount on")
+        terminal.run("quorumfs status || true").contains("mounts: 1;")
     });
     for script in COMMANDS.lines() {
         terminal.run(script);

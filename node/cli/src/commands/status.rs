@@ -117,7 +117,7 @@ impl Status {
         reachable.map(|member| member.http_address.as_str())
     }
 
-    /// Leaves the list of mounts out of the screen.
+    /// Leaves the number of mounts out of the screen.
     pub fn hide_mounts(&mut self) {
         for report in self.members.iter_mut().flat_map(|member| &mut member.report) {
             report.mounts.clear();
@@ -180,7 +180,10 @@ impl Status {
             // Only the leader knows all mounts.
             let leader = self.members.iter().filter(|member| member.leader);
             let reports = leader.flat_map(|leader| &leader.report);
-            lines.extend(reports.flat_map(|report| report.mounts.clone()));
+            let mounts: usize = reports.map(|report| report.mounts.len()).sum();
+            if mounts > 0 {
+                lines.push(format!("mounts: {mounts}; `quorumfs mounts` lists them"));
+            }
         }
         lines.extend(summary.reasons.iter().map(|reason| format!("problem: {reason}")));
         lines.extend(self.lost_file_lines());
