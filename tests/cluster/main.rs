@@ -128,6 +128,7 @@ mod journal {
 /// The examples and the reference of the manual.
 mod manual {
     pub(crate) mod examples;
+    mod offline;
     mod reference;
 }
 

@@ -8,7 +8,7 @@ use quorumfs_tests::process::ManagedProcess;
 use quorumfs_tests::shell::FAILS;
 use quorumfs_tests::{Browser, Cluster, Sandbox, shell};
 
-use crate::manual::examples::proxy_recipe;
+use crate::manual::examples::{guest_proxy_recipe, proxy_recipe};
 
 /// Creates the cluster's certificates, and a CA that stands for a public one. Like those, it signs through an
 /// intermediate, and only for servers. Both certificates of the node have the name `localhost`.
@@ -69,13 +69,23 @@ fn administer(sandbox: &Sandbox, cluster: &Cluster<'_>, script: &str) -> String 
 /// Starts nginx with the manual's recipe. Parameters of `listen` may follow the address.
 pub(super) fn start_proxy(
     sandbox: &Sandbox,
+    nginx: Command,
+    listen: &str,
+    nodes: [&str; 3],
+) -> ManagedProcess {
+    start_proxy_with(&proxy_recipe(), sandbox, nginx, listen, nodes)
+}
+
+fn start_proxy_with(
+    recipe: &str,
+    sandbox: &Sandbox,
     mut nginx: Command,
     listen: &str,
     nodes: [&str; 3],
 ) -> ManagedProcess {
     let address = listen.split_once(' ').map_or(listen, |(address, _)| address);
     let here = sandbox.folder().display().to_string();
-    let server = proxy_recipe()
+    let server = recipe
         .replace("listen 443", &format!("listen {listen}"))
         .replace("/etc/letsencrypt/live/files.example.org", &here)
         .replace("/etc/quorumfs/node-tls", &format!("{here}/quorumfs-tls"))
@@ -257,6 +267,77 @@ fn links_and_drives_behind_a_proxy_outlive_each_node() {
         assert_eq!(run(&sandbox, &script), "text");
         cluster.start_node(slot);
         cluster.wait_ready();
+    }
+}
+
+#[test]
+fn outsiders_reach_only_links_through_the_proxy() {
+    let Some(nginx) = tool("nginx") else { return };
+    let sandbox = Sandbox::light("proxy-guests");
+    let cluster = cluster(&sandbox, 1);
+    cluster.start_all();
+    cluster.wait_ready();
+    cluster.wait_feature_level();
+    let administer = |script: &str| administer(&sandbox, &cluster, &format!("exec 2>/dev/null; {script}"));
+    administer("echo text >file; quorumfs put file team/plan.txt");
+    let token = administer("quorumfs token create drive --scope write --directory team");
+    let proxy = sandbox.address();
+    let public = format!("https://files.example.org:{}", port_of(&proxy));
+    let [folder, inbox] = ["", "--upload 1MiB"].map(|option| {
+        let link = administer(&format!("quorumfs share team {option}"));
+        format!("{public}{}", &link[link.find("/shared/").expect("a link")..])
+    });
+    // Unless it chooses this address, a client is an outsider.
+    let staff = "127.0.0.2";
+    let recipe = guest_proxy_recipe().replace("192.168.1.0/24", staff);
+    let nodes = [cluster.http(1).address(); 3];
+    let _nginx = start_proxy_with(&recipe, &sandbox, Command::new(nginx), &proxy, nodes);
+
+    let curl = "curl -sS --cacert root.pem --connect-to ::127.0.0.1: --path-as-is";
+    let status = |words: &str| {
+        run(
+            &sandbox,
+            &format!("{curl} -o /dev/null -w '%{{http_code}}' {words}"),
+        )
+    };
+    assert_eq!(status(&format!("-T file '{inbox}'")), "201");
+    assert_eq!(run(&sandbox, &format!("{curl} '{folder}?file=file'")), "text");
+
+    // Even a valid token is of no use outside, and the node never sees these requests.
+    let with_token = format!("-H 'Authorization: Bearer {token}'");
+    for path in [
+        "/",
+        "/browse/",
+        "/healthz",
+        "/dav/team/file",
+        "/download/team/file",
+    ] {
+        let request = format!("{with_token} {public}{path}");
+        assert_eq!(status(&format!("--interface {staff} {request}")), "200", "{path}");
+        assert_eq!(
+            status(&format!("-H 'X-Forwarded-For: {staff}' {request}")),
+            "404",
+            "{path}"
+        );
+    }
+    for path in [
+        "/login",
+        "/dav/../shared/a",
+        "/dav/..%2Fassets/app.js",
+        "/?/shared/",
+    ] {
+        let page = run(&sandbox, &format!("{curl} {with_token} '{public}{path}'"));
+        assert!(
+            page.contains("404 Not Found") && page.contains("nginx"),
+            "{path}: {page}"
+        );
+    }
+
+    if let Some(browser) = Browser::trusting(&sandbox, &sandbox.path("root.pem")) {
+        browser.open(&folder);
+        browser.click("plan.txt");
+        check_download(&sandbox, "plan.txt", "cmp file downloads/plan.txt");
+        browser.assert_no_errors();
     }
 }
 

@@ -140,7 +140,20 @@ pub fn samba_share() -> String {
 
 /// Returns the `server` block of the recipe for nginx.
 pub fn proxy_recipe() -> String {
-    blocks(NETWORK, "nginx").concat()
+    blocks(NETWORK, "nginx").swap_remove(0)
+}
+
+/// Returns that recipe with the change that shows only links to the internet.
+pub fn guest_proxy_recipe() -> String {
+    proxy_recipe().replace("server {\n", &blocks(NETWORK, "nginx")[1])
+}
+
+/// Returns the steps of the recipe for a laptop that works offline, as shell functions.
+pub fn offline_recipe() -> String {
+    shell_functions([
+        ("set_up", block(HTTP, "rclone config create")),
+        ("exchange", block(HTTP, "# whenever the laptop is online")),
+    ])
 }
 
 fn shell_functions<const N: usize>(steps: [(&str, String); N]) -> String {
