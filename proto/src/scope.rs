@@ -186,6 +186,7 @@ impl Scope {
             Query::Prefetch(_)
             | Query::PathLocks { .. }
             | Query::Past(_)
+            | Query::Journal(_)
             | Query::SpaceAdvice
             | Query::Object { .. }
             | Query::ListKeysFor(..)

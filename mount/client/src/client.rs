@@ -410,7 +410,10 @@ impl crate::interface::Cluster for Client {
                     false => Some(self.inner.queries.acquire().await.expect("never closed")),
                 };
                 // A leader of the previous release cannot decode these, which their callers expect.
-                let is_new = matches!(query, Query::Fate { .. } | Query::Past(PastQuery::Renamed { .. }));
+                let is_new = matches!(
+                    query,
+                    Query::Fate { .. } | Query::Journal(_) | Query::Past(PastQuery::Renamed { .. })
+                );
                 let call = codec::encode(&ClientRequest::Query(query));
                 let decision = self
                     .inner

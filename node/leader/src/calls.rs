@@ -481,6 +481,12 @@ impl LeaderCalls {
                 let user = Box::pin(self.file_user(session, files)).await?;
                 return Ok((ClientResponse::Reply(Ok(Reply::FileUser(user))), None));
             }
+            // Nobody caches a page, and a reader of the journal must not wait for any mount.
+            Query::Journal(_) => {
+                self.read_path.barrier().await?;
+                let (answer, ..) = self.read_path.query(query, token).await?;
+                return Ok((ClientResponse::Reply(answer), None));
+            }
             Query::Attributes { inode } => self.leases.wait_for_late_removal(*inode).await,
             Query::ReadDirectory { inode, .. } if call.is_some() => {
                 let view = self.context.view();

@@ -15,7 +15,7 @@ impl View {
         let attributes = |inode| self.attributes(inode).ok();
         match query {
             Query::Past(_) | Query::ListKeys(_) | Query::ListKeysFor(..) | Query::Prefetch(_) => true,
-            Query::LookupAll(..) | Query::Fate { .. } => true,
+            Query::LookupAll(..) | Query::Fate { .. } | Query::Journal(_) => true,
             // These scans must skip the rows that are not part of the snapshot.
             Query::ReadDirectory { inode, .. } | Query::Extents { inode, .. } if inode.is_past() => true,
             Query::ReadDirectory { inode, .. } => {

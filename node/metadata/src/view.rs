@@ -89,6 +89,7 @@ impl View {
             }
             Query::PathLocks { path } => Ok(Reply::PathLocks(self.path_locks(path)?)),
             Query::Fate { inode, directory } => self.fate(*inode, *directory).map(Reply::Fate),
+            Query::Journal(query) => Ok(Reply::Journal(self.journal_page(query)?)),
             Query::Past(query) => self.query_snapshots(query),
             Query::ListKeys(query) => self.list_keys(query, None).map(Reply::Keys),
             Query::ListKeysFor(query, reader) => self.list_keys(query, Some(reader)).map(Reply::Keys),

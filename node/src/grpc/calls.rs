@@ -12,8 +12,8 @@ use quorumfs_proto::call::SessionState;
 use quorumfs_proto::command::Signature;
 use quorumfs_proto::journal::Claims;
 use quorumfs_proto::{
-    ClientKind, ClientRequest, ClientResponse, FsError, InodeNumber, Operation, Refusal, SessionClient,
-    SessionId, SessionSecret, Timestamp, codec, level, release,
+    ClientKind, ClientRequest, ClientResponse, FsError, InodeNumber, Operation, Query, Refusal,
+    SessionClient, SessionId, SessionSecret, Timestamp, codec, level, release,
 };
 use quorumfs_runtime::tls::fingerprints_in;
 use quorumfs_wire as wire;
@@ -274,6 +274,10 @@ impl Execution<'_> {
                     .await?;
                 response.lease = lease;
                 Ok(reply)
+            }
+            // A page has all names and actors. Only the gateway knows which of them a caller may see.
+            ClientRequest::Query(Query::Journal(_)) if caller.role != Role::Node => {
+                Ok(ClientResponse::Reply(Err(FsError::NotPermitted)))
             }
             ClientRequest::Query(query) => {
                 let checked = match session.0 {

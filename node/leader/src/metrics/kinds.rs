@@ -69,7 +69,7 @@ kinds! {
         GetLocks "getlocks" "lock queries",
         SetQuota "setquota" "quotas of directories set and removed",
         Snapshot "snapshot" "snapshots made and deleted on request, and schedules set",
-        Versions "versions" "lists of snapshots, of earlier versions and of deleted names",
+        Versions "versions" "lists of snapshots, of earlier versions, of deleted names and of changes",
         Setting "setting" "durability settings read or changed",
         Read "read" "ranges of chunks read; bytes: the data sent",
         PutChunk "put_chunk" "chunks received; bytes: their payload, each once",
@@ -189,7 +189,7 @@ impl OperationKind {
             Query::Durability | Query::WriteBack | Query::DefersRewrites | Query::Settings => {
                 OperationKind::Setting
             }
-            Query::Past(_) | Query::Fate { .. } => OperationKind::Versions,
+            Query::Past(_) | Query::Fate { .. } | Query::Journal(_) => OperationKind::Versions,
             Query::Space | Query::SpaceAdvice | Query::Quotas { .. } => OperationKind::Space,
             Query::Locks { .. } | Query::PathLocks { .. } | Query::FileUser(_) => OperationKind::GetLocks,
         }

@@ -290,7 +290,7 @@ impl View {
         Ok(!found.is_empty())
     }
 
-    pub(super) fn access_acl(
+    pub(crate) fn access_acl(
         &self,
         snapshot: Option<&Snapshot>,
         of: &InodeRecord,

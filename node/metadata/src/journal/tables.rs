@@ -5,7 +5,7 @@ use quorumfs_proto::journal::{Act, Change, GapCause, Moment, NamedActor};
 use quorumfs_proto::{InodeNumber, Name, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::segments::Topic;
+use super::topics::Topic;
 use crate::tables::{rows, rows_of_meta};
 
 /// The number of consecutive log indexes that form a segment.

@@ -6,6 +6,7 @@ use quorumfs_proto::command::{
     AttributeChanges, Condition, FileRange, IfExists, NewInode, NewKind, OpenBySender, Privileges,
     RenameMode, Target, XattrMode,
 };
+use quorumfs_proto::journal::{JournalQuery, Order};
 use quorumfs_proto::key_listing::{KeyQuery, KeyReader};
 use quorumfs_proto::lease::Tenure;
 use quorumfs_proto::lock::{Lock, LockAction, LockMode, LockOwner, LockRange};
@@ -436,6 +437,16 @@ pub fn forbidden_reads(tree: Tree) -> Vec<Query> {
         .chain([Query::PathLocks { path: path() }, Query::SpaceAdvice])
         .chain([Query::FileUser(vec![tree.root])])
         .chain([Query::LookupAll(tree.root, path())])
+        .chain([Query::Journal(Box::new(JournalQuery {
+            path: path(),
+            order: Order::OldestFirst,
+            beyond: None,
+            since: None,
+            kinds: Vec::new(),
+            actor: None,
+            with_acts: false,
+            events_max: 1,
+        }))])
         .chain([Query::Unchanged {
             inode: tree.root,
             version: 1,
