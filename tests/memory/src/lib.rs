@@ -17,6 +17,7 @@ use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use quorumfs_client::{
     Cluster, Covered, FreshChunk, LeaseHolder, LockHandler, Report, UnlinkedHandler, WriteBackHolder,
+    current_claims,
 };
 use quorumfs_leases::shown::ShownInodes;
 use quorumfs_leases::wanted::{Holding, WantedWrites};
@@ -27,6 +28,7 @@ use quorumfs_metadata::{
 use quorumfs_proto::call::Mutation;
 use quorumfs_proto::chunk::{Extent, FilePlace};
 use quorumfs_proto::command::Condition;
+use quorumfs_proto::journal::Claims;
 use quorumfs_proto::lease::{Tenure, WriteLease, WriteTerms};
 use quorumfs_proto::query::{Reply, Space};
 use quorumfs_proto::{
@@ -65,6 +67,8 @@ pub struct MemoryCluster {
     leases: Leases,
     /// The commands that took effect, in order, without their tenures.
     pub commands: Mutex<Vec<Command>>,
+    /// What their senders have said about their authors.
+    pub claims: Mutex<Vec<Claims>>,
     /// The number of puts.
     pub puts: AtomicU64,
     /// Number of puts that have arrived at `put_gate`.
@@ -154,6 +158,7 @@ impl MemoryCluster {
             ended: Mutex::default(),
             leases: Leases::default(),
             commands: Mutex::default(),
+            claims: Mutex::default(),
             puts: AtomicU64::new(0),
             puts_begun: AtomicU64::new(0),
             gets: AtomicU64::new(0),
@@ -304,6 +309,8 @@ impl MemoryCluster {
             command
                 .operations
                 .retain(|operation| !matches!(operation, Operation::Require(Condition::Tenure(_))));
+            let claims = Claims::received(&current_claims(), command.operations.len());
+            self.claims.lock().push(claims);
             self.commands.lock().push(command);
         }
         (result, recalls)

@@ -2,6 +2,7 @@
 
 mod absences;
 mod appends;
+mod authors;
 mod changes;
 mod closes;
 mod copies;
