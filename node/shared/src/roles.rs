@@ -1,4 +1,4 @@
-//! The role of a certificate, which is a URI among its subject alternative names, and its name in the journal.
+//! The role of a certificate, which is a URI among its subject alternative names, and its holder.
 
 use quorumfs_proto::journal::Principal;
 use quorumfs_runtime::tls::issue::Subject;
