@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use quorumfs_proto::journal::Moment;
 
 use crate::fault::StorageFault;
-use crate::journal::segments::{Topic, segment_keys};
+use crate::journal::segments::segment_keys;
 use crate::journal::tables::{ActRow, ActorKey, EventRow, JournalActs, JournalRows, SEGMENT_ENTRIES};
+use crate::journal::topics::Topic;
 use crate::simulation::step_limit;
 use crate::store::overlay::{Direction, KeyRange, parse_key};
 use crate::tables::{Rows, decode};
