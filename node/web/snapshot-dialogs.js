@@ -167,7 +167,7 @@ export function Purge({ onDone, onClose }) {
   };
   if (!plan) {
     return html`<${FormDialog} key="path" title="Purge a path" verb="Preview" action=${preview} onClose=${onClose}>
-      <p>Purging removes a file or directory from all snapshots, for example a leaked secret.</p>
+      <p>Purging removes a file or directory from all snapshots and from the log of changes, for example a leaked secret.</p>
       <${Field} label="Path" name="path" placeholder="projects/key.pem" required autofocus /></${FormDialog}>`;
   }
   const purge = async (/** @type {FormData} */ form) => {
@@ -178,6 +178,7 @@ export function Purge({ onDone, onClose }) {
   const list = (/** @type {string[]} */ names) => html`<ul>${names.map(name => html`<li>${name}</li>`)}</ul>`;
   return html`<${FormDialog} key="plan" title=${`Purge /${plan.path}?`} verb="Purge" danger action=${purge} onClose=${onClose}>
     <p>It will be removed from ${counted(plan.snapshots.length, 'snapshot')}. This cannot be undone.</p>
+    ${plan.in_journal && html`<p>It will also be removed from the log of changes.</p>`}
     ${plan.live && html`<p>The path still exists, so new snapshots will contain it again unless you delete or exclude it.</p>`}
     ${plan.other_names.length > 0 && html`<p>The same files have other names, which must be purged separately:</p>${list(plan.other_names)}`}
     ${!plan.other_names_complete && html`<p>The files may have other names that are not listed.</p>`}

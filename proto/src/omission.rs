@@ -23,7 +23,7 @@ pub enum OmitAction {
     Exclude(InodeNumber),
     /// Ends the exclusion of this directory. Fails with [`crate::FsError::NoAttribute`] if it has none.
     Include(InodeNumber),
-    /// Removes a file or a tree from the existing snapshots, and returns `Purged`.
+    /// Removes a file or a tree from the existing snapshots and from the journal, and returns `Purged`.
     Purge {
         /// The path.
         path: Vec<Name>,

@@ -277,38 +277,42 @@ impl WritePath {
         {
             return Ok(self.reject(request, FsError::QuotaExceeded).await);
         }
+        let mut is_on_reserve = false;
         let grant = if is_deletion(command) && !Box::pin(self.gets_history_space(&mutation)).await {
             Grant::Nothing
         } else if (command.frees_space() && reserved_bytes == 0)
             || (command.may_use_metadata_reserve() && self.space.quorum_has_metadata_reserve())
         {
+            is_on_reserve = self.has_only_reserve();
             Grant::FreeSpace
         } else {
             self.grant(&mutation, reserved_bytes, has_reserved).await
         };
-        let result = if grant == Grant::Nothing {
-            self.reject(request, FsError::NoSpace).await
-        } else {
-            let reservation = (reserved_bytes > 0).then(|| self.space.begin_reservation(reserved_bytes));
-            if matches!(reservation, Some(None)) {
-                return Ok(Refusal::unavailable("recent calls may have taken the space").into());
-            }
-            let unconfirmed = self.unconfirmed(&stored).await;
-            if !unconfirmed.is_empty() {
-                return Ok(ClientResponse::Refused(Refusal::PutAgain { chunks: unconfirmed }));
-            }
-            let is_confined =
-                !command.chunks.is_empty() && self.context.view().session_token(request.session).is_some();
-            if is_confined
-                && let Err(refusal) = Box::pin(declared::check(&self.context, &command.chunks)).await
-            {
-                // A holder may have failed, so the next put must replicate the chunk again.
-                self.holders.lock().forget(&stored);
-                return Ok(refusal.into());
-            }
-            // Only the log knows whether a rename needs space.
-            let spare = (!self.context.consensus.has_room()).then(|| Box::new(mutation.clone()));
-            match self.decide(grant, self.body_of(mutation, by), &stored).await {
+        is_on_reserve |= grant == Grant::MetadataReserve;
+        let result =
+            if grant == Grant::Nothing {
+                self.reject(request, FsError::NoSpace).await
+            } else {
+                let reservation = (reserved_bytes > 0).then(|| self.space.begin_reservation(reserved_bytes));
+                if matches!(reservation, Some(None)) {
+                    return Ok(Refusal::unavailable("recent calls may have taken the space").into());
+                }
+                let unconfirmed = self.unconfirmed(&stored).await;
+                if !unconfirmed.is_empty() {
+                    return Ok(ClientResponse::Refused(Refusal::PutAgain { chunks: unconfirmed }));
+                }
+                let is_confined = !command.chunks.is_empty()
+                    && self.context.view().session_token(request.session).is_some();
+                if is_confined
+                    && let Err(refusal) = Box::pin(declared::check(&self.context, &command.chunks)).await
+                {
+                    // A holder may have failed, so the next put must replicate the chunk again.
+                    self.holders.lock().forget(&stored);
+                    return Ok(refusal.into());
+                }
+                // Only the log knows whether a rename needs space.
+                let spare = (!self.context.consensus.has_room()).then(|| Box::new(mutation.clone()));
+                match self.decide(grant, self.body_of(mutation, by, is_on_reserve), &stored).await {
                 Ok(ApplyResult::TooFragmented(fragmented)) => return Err(fragmented),
                 // Usually a confirmation has only expired. Then no chunk is listed, and the client repeats
                 // just the command.
@@ -325,7 +329,7 @@ impl WritePath {
                 Err(ProposeError::NoSpace) => self.reject(request, FsError::NoSpace).await,
                 decided => reply_to(decided),
             }
-        };
+            };
         if matches!(result, ClientResponse::Outcome(_)) {
             self.holders.lock().forget(&stored);
         }
@@ -333,11 +337,20 @@ impl WritePath {
     }
 
     /// Returns the log entry of a client's mutation.
-    fn body_of(&self, mutation: Mutation, by: &Attribution) -> LogBody {
+    fn body_of(&self, mutation: Mutation, by: &Attribution, is_on_reserve: bool) -> LogBody {
         if self.context.feature_level() < level::JOURNAL {
             return LogBody::Call(mutation);
         }
-        LogBody::CallBy(mutation, Box::new(by.clone()))
+        let by = Attribution {
+            is_on_reserve,
+            ..by.clone()
+        };
+        LogBody::CallBy(mutation, Box::new(by))
+    }
+
+    /// Whether the disks are too full for ordinary commands.
+    fn has_only_reserve(&self) -> bool {
+        !self.context.consensus.has_room() || (self.space.is_any_full() && !self.space.quorum_has_space())
     }
 
     /// Waits for space for a mutation that the log has rejected. Without a copy of the mutation, the client
@@ -349,7 +362,7 @@ impl WritePath {
             Grant::Nothing => self.reject(mutation.request, FsError::NoSpace).await,
             Grant::FreeSpace => repeat,
             grant @ Grant::MetadataReserve => {
-                match self.decide(grant, self.body_of(*mutation, by), &[]).await {
+                match self.decide(grant, self.body_of(*mutation, by, true), &[]).await {
                     Err(ProposeError::NoSpace) => repeat,
                     decided => reply_to(decided),
                 }

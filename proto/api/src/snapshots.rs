@@ -187,6 +187,9 @@ pub struct Purged {
     pub snapshots: Vec<String>,
     /// The locked snapshots, which keep the path.
     pub locked: Vec<String>,
+    /// Whether the journal has changes at or below the path, which are removed.
+    #[serde(default)]
+    pub in_journal: bool,
     /// Whether the path exists in the live filesystem, in which case future snapshots contain it again.
     pub live: bool,
     /// Other paths of the same files, which are not purged: hard links, and names before or after a rename.

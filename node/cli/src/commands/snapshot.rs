@@ -81,7 +81,8 @@ pub enum SnapshotAction {
     },
     /// List the excluded directories.
     Exclusions,
-    /// Permanently remove a file or directory from all snapshots. The live filesystem is not changed.
+    /// Permanently remove a file or directory from all snapshots and from the log of changes. The live
+    /// filesystem is not changed.
     Purge(PurgeArgs),
     /// Write a full or incremental backup of a snapshot to standard output, as a tar stream.
     Send(SendArgs),

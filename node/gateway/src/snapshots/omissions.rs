@@ -1,10 +1,11 @@
 //! `/snapshot-exclusions` and `/snapshot-purge`: keeps directories out of future snapshots, and removes paths
-//! from existing ones.
+//! from existing ones and from the journal.
 
 use axum::Json;
 use axum::http::{StatusCode, Uri};
 use quorumfs_api::snapshots::{ExclusionView, ExclusionsView, PurgeProgress, PurgeRequest, Purged};
 use quorumfs_api::time::rfc3339;
+use quorumfs_proto::journal::{JournalQuery, Order, PAGE_EVENTS_MAX};
 use quorumfs_proto::omission::{OMISSIONS_MAX, OmitAction};
 use quorumfs_proto::snapshot::SnapshotAction;
 use quorumfs_proto::{FileKind, FsError, InodeNumber, Name, Query};
@@ -92,6 +93,36 @@ pub(crate) async fn include(caller: Caller, uri: Uri) -> Result<StatusCode, ApiE
     change_exclusion(caller, uri, OmitAction::Include).await
 }
 
+/// Whether the journal has a name at or below `path`.
+async fn is_in_journal(access: &Access, path: &[Name]) -> Result<bool, ApiError> {
+    let mut beyond = None;
+    loop {
+        let query = JournalQuery {
+            path: path.to_vec(),
+            order: Order::NewestFirst,
+            beyond,
+            since: None,
+            kinds: Vec::new(),
+            actor: None,
+            with_acts: true,
+            events_max: PAGE_EVENTS_MAX,
+        };
+        let page = access.journal_page(query).await?;
+        // A page also has the other names of today's file, and the gaps above it, which a purge leaves.
+        let changes = page.events.iter().map(|event| &event.change);
+        let locations = changes.flat_map(|change| change.from.iter().chain([&change.location]));
+        let has_path = locations
+            .map(|location| page.path_of(location))
+            .chain(page.gaps.iter().map(|gap| page.path_of_directory(gap.directory)))
+            .chain(page.acts.iter().filter_map(|event| event.act.path.clone()))
+            .any(|found| found.starts_with(path));
+        if has_path || page.is_end {
+            return Ok(has_path);
+        }
+        beyond = Some(page.next);
+    }
+}
+
 /// Serves `PurgePath`.
 pub(crate) async fn purge(
     caller: Caller,
@@ -110,8 +141,9 @@ pub(crate) async fn purge(
     let _ = fs_result(access.resolve(&names).await)?;
     let preview = access.query(Query::purge_preview(names.clone())).await?;
     let path = display_names(&names);
-    if preview.snapshots.is_empty() && preview.locked.is_empty() {
-        let message = format!("no snapshot contains '/{path}'");
+    let in_journal = is_in_journal(&access, &names).await?;
+    if preview.snapshots.is_empty() && preview.locked.is_empty() && !in_journal {
+        let message = format!("no snapshot contains '/{path}', and neither does the journal");
         return Err(ErrorCode::NotInSnapshots.because(message)
             .hint("specify the path that it had in the snapshots, from the root of the filesystem and without .snapshots/NAME"));
     }
@@ -131,6 +163,7 @@ pub(crate) async fn purge(
         dry_run,
         snapshots: preview.snapshots.iter().map(Name::to_string).collect(),
         locked: preview.locked.iter().map(Name::to_string).collect(),
+        in_journal,
         live: preview.is_live,
         other_names: preview.other_names.iter().map(|path| display(path)).collect(),
         other_names_complete: preview.is_complete,

@@ -45,12 +45,25 @@ impl Node {
             .map(drop)
     }
 
+    /// Erases the purged names from the journal, as the leader would.
+    fn finish_trimming(&mut self) {
+        let mut trimmer = JournalTrimmer::default();
+        loop {
+            match trimmer.plan(&self.view(), 0, u64::MAX).unwrap() {
+                TrimPlan::Propose(step) => drop(self.apply(LogBody::TrimJournal(step))),
+                TrimPlan::Continue => {}
+                TrimPlan::Done => return,
+            }
+        }
+    }
+
     /// Does all background work, as the leader would.
     fn finish_omissions(&mut self) {
         while self.view().has_walks().unwrap() {
             self.apply(LogBody::WalkOmissions { work_max: 5 });
         }
         self.free_all();
+        self.finish_trimming();
         while let Some(index) = self.view().purge_to_finish().unwrap() {
             let chunks = self.view().purged_chunks(None, 1).unwrap();
             self.apply(LogBody::FinishPurge { index, chunks });
@@ -366,8 +379,12 @@ fn an_earlier_pruning_pass_does_not_finish_a_later_purge() {
     node.file(ROOT, "two");
     node.snapshot("both");
     node.omit(purge("/one", false)).unwrap();
+    // The journal comes first.
+    assert_eq!(node.view().purge_to_finish().unwrap(), None);
+    node.finish_trimming();
     let index = node.view().purge_to_finish().unwrap().unwrap();
     node.omit(purge("/two", false)).unwrap();
+    node.finish_trimming();
     node.apply(LogBody::FinishPurge {
         index,
         chunks: Vec::new(),

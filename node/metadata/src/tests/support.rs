@@ -342,6 +342,7 @@ pub fn dump(view: &View) -> Vec<(u8, Vec<u8>, Vec<u8>)> {
     dump_table::<crate::journal::tables::JournalActs>(view, b"", &mut rows);
     dump_table::<crate::journal::tables::JournalGaps>(view, b"", &mut rows);
     dump_table::<crate::journal::tables::JournalStart>(view, b"journal_start", &mut rows);
+    dump_table::<crate::journal::purge::UnerasedPurges>(view, b"journal_purge", &mut rows);
     dump_table::<PathLocks>(view, b"", &mut rows);
     dump_table::<Snapshots>(view, b"", &mut rows);
     dump_table::<History>(view, b"", &mut rows);

@@ -146,7 +146,8 @@ endpoints! {
         ],
     }
 
-    /// Permanently removes a file or a directory tree from all snapshots. The live filesystem is not changed.
+    /// Permanently removes a file or a directory tree from all snapshots and from the journal. The live
+    /// filesystem is not changed.
     PurgePath<'a> {
         route: Post "/snapshot-purge/{*path}",
         empty_path: ["/"],
@@ -159,7 +160,7 @@ endpoints! {
             200 => "The result of the dry run",
             202 => "The path was removed, and its data is being freed",
             INVALID_REQUEST,
-            404 => "No snapshot contains the path",
+            404 => "Neither a snapshot nor the journal contains the path",
             409 => "A locked snapshot contains the path, or there are too many purges",
             NO_QUORUM,
         ],

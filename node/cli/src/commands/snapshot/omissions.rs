@@ -134,11 +134,15 @@ pub fn purge(node: &Node, options: &PurgeArgs, json: bool) -> anyhow::Result<()>
 
 fn describe(purged: &Purged) -> String {
     let verb = if purged.dry_run { "would be" } else { "was" };
-    let mut text = format!(
-        "/{} {verb} purged from {}.",
-        printable(&purged.path),
-        snapshots(&purged.snapshots)
-    );
+    let path = printable(&purged.path);
+    let mut text = match (&purged.snapshots[..], purged.in_journal) {
+        ([], true) => format!("/{path} {verb} purged from the log of changes."),
+        (names, true) => format!(
+            "/{path} {verb} purged from {}.\nIt {verb} removed from the log of changes too.",
+            snapshots(names)
+        ),
+        (names, false) => format!("/{path} {verb} purged from {}.", snapshots(names)),
+    };
     if !purged.locked.is_empty() {
         text += &format!("\nIt is locked, and stays, in {}.", snapshots(&purged.locked));
     }

@@ -11,6 +11,8 @@
 
 mod entries;
 mod shares;
+#[cfg(test)]
+mod tests;
 mod thinning;
 
 use std::collections::{BTreeMap, BTreeSet};
