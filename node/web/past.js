@@ -22,8 +22,8 @@ function marked(name, mark, isFolder) {
 /** Loads the versions of a path from the snapshots. Each is a listing entry plus `seen`, the time of its snapshot. */
 function usePast(url, query = '') {
   const [past, setPast] = useState({});
-  const entries = versions => withNames(versions.map(({ entry, snapshot, is_present, former_path }) =>
-    ({ ...entry, seen: snapshot.time, isPresent: is_present, formerPath: former_path, laterUrl: former_path ? url : null })));
+  const entries = versions => withNames(versions.map(({ entry, snapshot, is_present, former_path, by, removed_at }) =>
+    ({ ...entry, seen: snapshot.time, by: by?.name, removedAt: removed_at, isPresent: is_present, formerPath: former_path, laterUrl: former_path ? url : null })));
   useEffect(() => {
     get(`/versions/${url}${query}`).then(
       found => setPast({ ...found, versions: entries(found.versions), deleted: entries(found.deleted) }),
@@ -52,7 +52,7 @@ export function Versions({ entries: [entry], ...rest }) {
   const old = entry.isOld ?? isPast(entry) ? inSnapshot(entry.url) : null;
   const url = old?.url ?? entry.url, { versions, problem } = usePast(url);
   const label = version => html`<b>${version.isFolder ? `As of ${time(version.seen)}` : `Saved ${time(version.mtime)}`}</b><br />
-    <small>${sizeOf(version)}${version.isPresent && ', same as the current version'}${version.formerPath && `, as /${version.formerPath}`}</small>`;
+    <small>${sizeOf(version)}${version.by && html`, by <bdi>${version.by}</bdi>`}${version.isPresent && ', same as the current version'}${version.formerPath && `, as /${version.formerPath}`}</small>`;
   return html`<${List} title=${`Earlier versions of ${nameOf(url)}`} versions=${versions} problem=${problem} label=${label} none="No snapshot contains this item yet." ...${rest} />`;
 }
 
@@ -60,7 +60,7 @@ export function Deleted({ entries: [{ url }], ...rest }) {
   const { deleted, deleted_total: total, deleted_is_partial: isPartial, problem } = usePast(url, '?recursive=true');
   const below = entry => decoded(inSnapshot(entry.url).url).split('/').slice(url ? url.split('/').length : 0).join('/');
   const label = entry => html`<b class=${entry.isFolder && 'folder'}>${below(entry)}</b><br />
-    <small>${sizeOf(entry)}, last seen ${time(entry.seen)}. <button class="link" onClick=${() => rest.show(Versions, [entry])}>Earlier versions</button></small>`;
+    <small>${sizeOf(entry)}, last seen ${time(entry.seen)}${entry.by && html`, removed by <bdi>${entry.by}</bdi> at ${time(entry.removedAt)}`}. <button class="link" onClick=${() => rest.show(Versions, [entry])}>Earlier versions</button></small>`;
   return html`<${List} title=${`Deleted or moved from ${nameOf(url)}`} versions=${deleted} problem=${problem} label=${label}
     none=${isPartial ? 'No deleted items were found so far.' : 'The snapshots contain no deleted items for this folder or its subfolders.'}
     more=${isPartial ? 'This folder is too large to be searched completely. Try a subfolder.' : total > deleted?.length && `The last ${number(deleted.length)} of ${number(total)}`} ...${rest} />`;

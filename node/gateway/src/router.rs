@@ -13,7 +13,7 @@ use tower_http::catch_panic::CatchPanicLayer;
 
 use crate::files::error::{self, ApiError, ErrorCode};
 use crate::files::{Gateway, Service, buffered, origin};
-use crate::rest::{archive, download, list, privacy, quota, settings, status, upload};
+use crate::rest::{archive, download, journal, list, privacy, quota, settings, status, upload};
 use crate::routes::Routes;
 use crate::s3::publication;
 use crate::{backup, dav, s3, snapshots};
@@ -60,6 +60,7 @@ fn routes() -> Routes<Arc<Service>> {
         .serve(endpoints::Download::ROUTE, download::download)
         .serve(endpoints::DOWNLOAD_UPLOADED, download::download)
         .serve(endpoints::ListFiles::ROUTE, list::list)
+        .serve(endpoints::ReadJournal::ROUTE, journal::read)
         .serve(endpoints::GetStatus::ROUTE, status::status)
         .serve(endpoints::ListCopies::ROUTE, status::copies)
         .serve_up_to(endpoints::SetPrivacy::ROUTE, privacy::set, JSON_BYTES_MAX)

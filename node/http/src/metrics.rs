@@ -80,7 +80,15 @@ async fn count(
 
 fn is_for_files(endpoint: Endpoint, path: &str) -> bool {
     use Endpoint::{Delete, Download, List, S3, Upload};
-    let others = ["/dav", "/shared/", "/archive", "/restore/", "/versions", "/usage"];
+    let others = [
+        "/dav",
+        "/shared/",
+        "/archive",
+        "/restore/",
+        "/versions",
+        "/journal",
+        "/usage",
+    ];
     matches!(endpoint, Upload | Download | Delete | List | S3)
         || others.iter().any(|prefix| path.starts_with(prefix))
         || path.ends_with("/fetch")

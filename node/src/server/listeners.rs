@@ -191,6 +191,7 @@ pub async fn serve_http(
     let limits = Limits::within(port.connections_max);
     let for_status = node.clone();
     let for_level = node.clone();
+    let (for_cluster, for_news) = (node.clone(), node.clone());
     let for_purge = node.clone();
     let for_backups = node.clone();
     let for_restores = node.clone();
@@ -208,6 +209,8 @@ pub async fn serve_http(
         // Cannot fail: the status has only numbers, names and lists.
         status: Arc::new(move || serde_json::json!(status::status(&for_status, s3_url.clone()))),
         feature_level: Arc::new(move || for_level.parts().map_or(0, |parts| parts.context.feature_level())),
+        cluster_id: Arc::new(move || Some(for_cluster.parts()?.context.consensus.cluster())),
+        applied_beyond: Arc::new(move |index| Box::pin(applied_beyond(for_news.clone(), index))),
         purge_obstacle: Arc::new(move || for_purge.parts()?.omissions.purge_obstacle()),
         backup_facts: Arc::new(move |top| {
             let node = for_backups.clone();
@@ -273,6 +276,18 @@ pub async fn serve_http(
     };
     tokio::try_join!(http, s3)?;
     Ok(())
+}
+
+/// Resolves once `node` has applied an entry after `index`.
+async fn applied_beyond(node: Arc<Node>, index: u64) {
+    let Some(parts) = node.parts() else { return };
+    loop {
+        let next = parts.context.consensus.next_applied();
+        if parts.context.view().index() > index {
+            return;
+        }
+        next.await;
+    }
 }
 
 async fn becomes_true(mut flag: watch::Receiver<bool>) {

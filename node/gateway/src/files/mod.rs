@@ -46,7 +46,7 @@ use futures::future::BoxFuture;
 use quorumfs_api::files::StatusPublicBucket;
 use quorumfs_fs::{Filesystem, FsOptions};
 use quorumfs_proto::quota::QuotaLimits;
-use quorumfs_proto::{InodeNumber, Name, journal};
+use quorumfs_proto::{ClusterId, InodeNumber, Name, journal};
 use serde_json::Value;
 use tokio::sync::watch;
 
@@ -148,6 +148,10 @@ pub struct RestState {
     pub contains_folder: FolderTest,
     /// Returns the feature level that this node has applied.
     pub feature_level: Arc<dyn Fn() -> u32 + Send + Sync>,
+    /// Returns the ID of the cluster, once this node is a member.
+    pub cluster_id: Arc<dyn Fn() -> Option<ClusterId> + Send + Sync>,
+    /// Resolves once this node has applied a log entry after the one with an index.
+    pub applied_beyond: Arc<dyn Fn(u64) -> BoxFuture<'static, ()> + Send + Sync>,
     /// The time for which a request waits for a quorum ([`REQUEST_TIMEOUT`]).
     pub request_timeout: Duration,
     /// The timeouts for inactive clients.

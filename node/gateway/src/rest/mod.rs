@@ -31,6 +31,7 @@
 
 pub(crate) mod archive;
 pub(crate) mod download;
+pub(crate) mod journal;
 pub mod list;
 pub(crate) mod privacy;
 pub(crate) mod quota;

@@ -1,7 +1,8 @@
 //! Finds the entries that snapshots have in a directory, and that are gone from its path.
 //!
 //! The metadata lists them by inode. If a directory was removed and made again, those of its predecessors are
-//! read from the snapshots.
+//! read from the snapshots. In a tree, the journal tells which directories to ask. The tree is walked only if
+//! the journal does not cover the period.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -12,8 +13,10 @@ use quorumfs_proto::query::NAMES_ASKED_MAX;
 use quorumfs_proto::snapshot::{Snapshot, Version};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name};
 
+use super::authors::{Removal, find_removers};
+use super::losses::{Losses, PLACES_MAX};
 use super::slow_deletion::Rewind;
-use crate::files::access::{Access, if_present};
+use crate::files::access::{Access, if_present, if_visible};
 use crate::files::budget::{ENTRY_BYTES, Purpose};
 use crate::files::entries::{Entries, PAGE_BYTES};
 use crate::files::error::ApiError;
@@ -40,6 +43,7 @@ pub(super) struct LastSeen {
     pub(super) snapshot: Snapshot,
     /// Its path leads through the snapshot.
     pub(super) entry: WalkEntry,
+    pub(super) removal: Removal,
 }
 
 /// Another directory that had the path of the searched one when `snapshot` was taken.
@@ -64,7 +68,7 @@ pub(super) async fn search(
     versions: &[Version],
     depth: Depth,
 ) -> Result<Deleted, ApiError> {
-    let bytes = 2 * PAGE_BYTES + (OWN_ITEMS_MIN + 3 * LISTED_MAX) * ENTRY_BYTES;
+    let bytes = 2 * PAGE_BYTES + (OWN_ITEMS_MIN + 4 * LISTED_MAX + PLACES_MAX) * ENTRY_BYTES;
     let _memory = access.reserve(Purpose::Work, bytes).await?;
     let mut search = Search {
         access,
@@ -72,10 +76,27 @@ pub(super) async fn search(
         found: Deleted::default(),
     };
     search.add_directory(path, directory, versions).await?;
-    if depth == Depth::Tree && !versions.is_empty() && access.may(directory, LIST).await? {
-        search.add_tree(path, directory).await?;
+    let oldest = versions.iter().map(|version| version.snapshot.index).min();
+    if let Some(oldest) = oldest
+        && depth == Depth::Tree
+        && access.may(directory, LIST).await?
+    {
+        // The journal has nothing about a predecessor's subdirectories that the present ones replace.
+        let is_replaced = versions.iter().any(|version| {
+            (version.found.as_ref()).is_some_and(|earlier| earlier.inode.in_present() != directory.inode)
+        });
+        let losses = match is_replaced {
+            true => None,
+            false => Losses::find(access, path, directory.inode, oldest).await?,
+        };
+        match losses {
+            Some(losses) => Box::pin(search.add_losses(path, losses)).await?,
+            None => Box::pin(search.add_tree(path, directory)).await?,
+        }
     }
     search.keep_latest();
+    let removals = Vec::from_iter(search.found.latest.iter_mut().map(|seen| &mut seen.removal));
+    find_removers(access, path, removals).await?;
     let mut rewind = Rewind::new(access, Some(SEARCH_TIME_MAX));
     for seen in &mut search.found.latest {
         rewind.offer_whole(&mut seen.snapshot, &mut seen.entry).await?;
@@ -95,16 +116,61 @@ impl Search<'_> {
         self.found.latest.truncate(LISTED_MAX);
     }
 
-    /// Adds the entry `name` of the directory that is at `parent_path` in `snapshot`.
-    fn add(&mut self, snapshot: &Snapshot, parent_path: &[Name], name: Name, attributes: Attributes) {
+    /// Adds the entry `name` of the directory `parent`, which is at `parent_path` in `snapshot`.
+    fn add(
+        &mut self,
+        snapshot: &Snapshot,
+        parent: InodeNumber,
+        parent_path: &[Name],
+        name: Name,
+        attributes: Attributes,
+    ) {
+        let removal = Removal {
+            directory: parent.in_present(),
+            name: name.clone(),
+            inode: attributes.inode.in_present(),
+            seen_at: snapshot.index,
+            by: None,
+        };
         let path = joined(&[parent_path, &[name]].concat());
         self.found.latest.push(LastSeen {
             snapshot: snapshot.clone(),
             entry: WalkEntry { path, attributes },
+            removal,
         });
         if self.found.latest.len() == 2 * LISTED_MAX {
             self.keep_latest();
         }
+    }
+
+    /// Searches the places below `path` that the journal has named, each once.
+    async fn add_losses(&mut self, path: &[Name], losses: Losses) -> Result<(), ApiError> {
+        let Losses { directories, trees } = losses;
+        for place in directories.union(&trees) {
+            let is_in_a_tree = (path.len()..place.len()).any(|depth| trees.contains(&place[..depth]));
+            if place.len() <= path.len() || is_in_a_tree {
+                continue;
+            }
+            if !self.has_time() {
+                break;
+            }
+            let found = if_visible(self.access.resolve(place).await)?;
+            let Some(found) = found.filter(|found| found.kind == FileKind::Directory) else {
+                continue;
+            };
+            if !self.access.would_list(path.len(), place).await? {
+                continue;
+            }
+            let below = WalkEntry {
+                path: joined(place),
+                attributes: found,
+            };
+            self.add_subdirectory(&below).await?;
+            if trees.contains(place) && self.access.may(&below.attributes, LIST).await? {
+                self.add_tree(place, &below.attributes).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Searches the directories below `top`, which is at `path`.
@@ -146,7 +212,13 @@ impl Search<'_> {
         for entry in own.entries {
             known_names.insert(entry.name.clone());
             let parent_path = [path, &[Name::of_snapshots(), entry.snapshot.name.clone()]].concat();
-            self.add(&entry.snapshot, &parent_path, entry.name, entry.found);
+            self.add(
+                &entry.snapshot,
+                present.inode,
+                &parent_path,
+                entry.name,
+                entry.found,
+            );
         }
         // Many snapshots may have a predecessor with the same entries.
         let mut searched = BTreeSet::new();
@@ -190,7 +262,13 @@ impl Search<'_> {
                     && known_names.insert(entry.name.clone())
                 {
                     self.found.total += 1;
-                    self.add(predecessor.snapshot, predecessor.path, entry.name, attributes);
+                    self.add(
+                        predecessor.snapshot,
+                        predecessor.inode,
+                        predecessor.path,
+                        entry.name,
+                        attributes,
+                    );
                 }
             }
             self.found.is_partial |= known_names.len() > OWN_ITEMS_MIN + LISTED_MAX && !entries.is_finished();

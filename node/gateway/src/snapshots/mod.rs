@@ -2,8 +2,10 @@
 //!
 //! Files in snapshots need no routes of their own, because any path may contain `.snapshots/NAME`.
 
+mod authors;
 pub(crate) mod catalog;
 mod deleted;
+mod losses;
 pub(crate) mod manage;
 pub(crate) mod omissions;
 pub(crate) mod restore;

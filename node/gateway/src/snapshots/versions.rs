@@ -5,9 +5,11 @@ use std::cmp::Reverse;
 use axum::Json;
 use axum::http::Uri;
 use quorumfs_api::snapshots::{VersionView, VersionsView};
+use quorumfs_api::time::rfc3339;
 use quorumfs_proto::snapshot::{Snapshot, Version};
 use quorumfs_proto::{Attributes, FileKind, Name};
 
+use super::authors::Writers;
 use super::deleted::{self, Deleted};
 use crate::files::access::{Caller, fs_result};
 use crate::files::error::{ApiError, ErrorCode};
@@ -53,6 +55,8 @@ pub(crate) async fn versions(caller: Caller, uri: Uri) -> Result<Json<VersionsVi
         is_present: (present.as_ref()).is_some_and(|present| is_same_version(present, &entry.attributes)),
         entry: file_entry(&entry),
         former_path: None,
+        by: None,
+        removed_at: None,
     };
     let all = access.versions(&path, 0).await?;
     let former = access.former_versions(&path, 0, &all).await?;
@@ -70,24 +74,32 @@ pub(crate) async fn versions(caller: Caller, uri: Uri) -> Result<Json<VersionsVi
         }
         _ => Deleted::default(),
     };
-    let versions = found.into_iter().map(|found| {
+    let writers = Writers::new(&access);
+    let mut versions = Vec::new();
+    for found in found {
+        let by = Box::pin(writers.of(found.path, found.attributes, &found.version.snapshot)).await?;
         let entry = WalkEntry {
             path: joined(&found.version.path(found.path)),
             attributes: found.attributes.clone(),
         };
-        VersionView {
+        versions.push(VersionView {
             former_path: (found.path != &path[..]).then(|| display_names(found.path)),
+            by,
             ..view(&found.version.snapshot, entry)
+        });
+    }
+    let deleted = lost.latest.into_iter().map(|seen| {
+        let (by, time) = seen.removal.by.unzip();
+        VersionView {
+            by,
+            removed_at: time.map(rfc3339),
+            ..view(&seen.snapshot, seen.entry)
         }
     });
     Ok(Json(VersionsView {
         exists: present.is_some(),
-        versions: versions.collect(),
-        deleted: lost
-            .latest
-            .into_iter()
-            .map(|seen| view(&seen.snapshot, seen.entry))
-            .collect(),
+        versions,
+        deleted: deleted.collect(),
         deleted_total: lost.total,
         deleted_is_partial: lost.is_partial,
     }))

@@ -94,6 +94,8 @@ async fn without_a_client_the_reason_is_reported() {
         client,
         status: Arc::new(|| json!({ "writable": false, "reason": REASON })),
         feature_level: Arc::new(|| quorumfs_proto::level::NEWEST),
+        cluster_id: Arc::new(|| Some(quorumfs_proto::ClusterId([1; 16]))),
+        applied_beyond: Arc::new(|_| Box::pin(async {})),
         purge_obstacle: Arc::new(|| None),
         user_name: Arc::new(|_| None),
         contains_folder: Arc::new(|_| Some(false)),

@@ -102,6 +102,8 @@ fn rest_state(
         client,
         status: Arc::new(|| json!({ "writable": true, "node": 1 })),
         feature_level: Arc::new(|| quorumfs_proto::level::NEWEST),
+        cluster_id: Arc::new(|| Some(quorumfs_proto::ClusterId([1; 16]))),
+        applied_beyond: Arc::new(|_| Box::pin(async {})),
         purge_obstacle: Arc::new(|| None),
         user_name: Arc::new(|_| None),
         contains_folder: Arc::new(|_| Some(false)),

@@ -27,6 +27,7 @@ use crate::errors::ErrorBody;
     tags(
         (name = "files", description = "Files and directories"),
         (name = "snapshots", description = "Snapshots, version history, restore and backup"),
+        (name = "journal", description = "Who changed what"),
         (name = "node", description = "Status of this node"),
         (name = "membership", description = "Members of the cluster"),
         (name = "healing", description = "Recovery of missing data and repair of corrupt data"),

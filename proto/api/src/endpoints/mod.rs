@@ -17,6 +17,7 @@ mod description;
 mod files;
 mod healing;
 mod internal;
+mod journal;
 mod membership;
 mod metrics;
 mod mounts;
@@ -33,6 +34,7 @@ pub use self::certificates::*;
 pub use self::files::*;
 pub use self::healing::*;
 pub use self::internal::*;
+pub use self::journal::*;
 pub use self::membership::*;
 pub use self::metrics::*;
 pub use self::mounts::*;
@@ -54,6 +56,7 @@ static DESCRIBED: &[&[Declaration]] = &[
     files::ALIASES,
     healing::DECLARATIONS,
     internal::DECLARATIONS,
+    journal::DECLARATIONS,
     membership::DECLARATIONS,
     metrics::DECLARATIONS,
     mounts::DECLARATIONS,

@@ -57,6 +57,7 @@ error_codes! {
     Excluded "excluded" CONFLICT,
     Exists "exists" CONFLICT,
     FileInUse "file_in_use" CONFLICT,
+    ForeignCursor "foreign_cursor" CONFLICT,
     HasTokens "has_tokens" CONFLICT,
     HoldRefused "hold_refused" CONFLICT,
     HttpsRequired "https_required" BAD_REQUEST,

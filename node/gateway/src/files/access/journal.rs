@@ -10,8 +10,8 @@ mod last_changes;
 mod sight;
 
 use quorumfs_api::journal::ActorView;
-use quorumfs_proto::Query;
 use quorumfs_proto::journal::{ActorName, Door, JournalPage, JournalQuery, NamedActor, Principal};
+use quorumfs_proto::{Query, level};
 
 use super::Access;
 use crate::files::error::CallError;
@@ -32,6 +32,14 @@ impl Access {
 
     /// Returns a page with all names and actors. It has acts only for an administrator.
     pub(crate) async fn journal_page(&self, mut query: JournalQuery) -> Result<JournalPage, CallError> {
+        // The leader of a cluster that is being upgraded may not know the query.
+        if (self.caller.service.node.feature_level)() < level::JOURNAL {
+            return Ok(JournalPage {
+                next: query.beyond.unwrap_or_default(),
+                is_end: true,
+                ..JournalPage::default()
+            });
+        }
         query.with_acts &= self.is_administrator();
         Ok(*self.ask(Query::journal(query)).await?)
     }
