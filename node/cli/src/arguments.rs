@@ -27,6 +27,7 @@ use crate::commands::join::JoinArgs;
 use crate::commands::kubernetes::KubernetesAction;
 use crate::commands::layout::LayoutAction;
 use crate::commands::leave::LeaveArgs;
+use crate::commands::log::LogArgs;
 use crate::commands::ls::LsArgs;
 use crate::commands::machines::MachinesAction;
 use crate::commands::man::ManArgs;
@@ -187,6 +188,11 @@ pub enum Command {
     Backup(BackupArgs),
     /// List earlier versions of a file or directory, and the entries deleted from a directory.
     History(HistoryArgs),
+    /// Show who changed what in the last 30 days.
+    ///
+    /// Users see the names that they may list, and who changed them. Administrators also see machines and
+    /// administrative requests. With --json, each line is one change, or a gap in the journal.
+    Log(LogArgs),
     /// Restore a file or directory from a snapshot. Anything it replaces is first saved in a new snapshot.
     Restore(RestoreArgs),
     /// Show live cluster status and the busiest mounts, or on a client the busiest programs. Press `q` to

@@ -17,6 +17,7 @@ pub mod join;
 pub mod kubernetes;
 pub mod layout;
 pub mod leave;
+pub mod log;
 pub mod ls;
 pub mod machines;
 pub mod man;

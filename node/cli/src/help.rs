@@ -20,7 +20,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ),
     (
         "Snapshots and backups",
-        &["snapshot", "history", "restore", "backup"],
+        &["snapshot", "history", "log", "restore", "backup"],
     ),
     (
         "Nodes, disks and mounts",
@@ -34,7 +34,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
 ];
 
 /// Each example appears in the help of the command that it runs.
-const EXAMPLES: [&str; 43] = [
+const EXAMPLES: [&str; 45] = [
     "init a b c",
     "init a b --witness c",
     "invite d",
@@ -56,6 +56,8 @@ const EXAMPLES: [&str; 43] = [
     "snapshot create before-upgrade",
     "snapshot send before-upgrade --to /backup/shared",
     "history projects/plan.odt",
+    "log projects --since tuesday",
+    "log --user anna --follow",
     "restore projects/plan.odt",
     "restore projects --at 14:30 --dry-run",
     "backup add vault --every 1d",

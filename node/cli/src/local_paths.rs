@@ -30,6 +30,7 @@ use crate::commands::du::DuArgs;
 use crate::commands::get::GetArgs;
 use crate::commands::group::GroupAction;
 use crate::commands::history::HistoryArgs;
+use crate::commands::log::LogArgs;
 use crate::commands::public::PublicAction;
 use crate::commands::put::PutArgs;
 use crate::commands::quota::QuotaAction;
@@ -118,6 +119,7 @@ fn paths_of(command: &Command) -> Vec<&String> {
         | Command::Get(GetArgs { path, .. })
         | Command::Put(PutArgs { path, .. })
         | Command::History(HistoryArgs { path })
+        | Command::Log(LogArgs { path, .. })
         | Command::Du(DuArgs { directory: path, .. })
         | Command::Snapshot {
             action:

@@ -33,7 +33,7 @@ use arguments::{Arguments, Command, Purpose, reject_empty_values};
 use commands::debug::{self, DebugAction};
 use commands::{
     audit, backup, bench, completions, disk, doctor, du, get, group, history, init, invite, join, kubernetes,
-    layout, leave, ls, machines, man, members, mounts, public, put, quota, restore, rm, settings, share,
+    layout, leave, log, ls, machines, man, members, mounts, public, put, quota, restore, rm, settings, share,
     snapshot, status, stolen, sync, tls, token, top, user, verify, volume, volume_plugin, webhook,
 };
 
@@ -147,6 +147,7 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Snapshot { action } => return snapshot::run(node, action.as_ref(), json),
         Command::Backup(wanted) => return backup::run(connection, wanted, json),
         Command::History(wanted) => history::run(&node()?, &wanted.path, json)?,
+        Command::Log(wanted) => log::run(&node()?, wanted, json)?,
         Command::Restore(options) => restore::run(&node()?, options, json)?,
         Command::Top(wanted) => return top::run(connection, wanted, json),
         Command::Audit(wanted) => return audit::run(&node()?, wanted.last, json),

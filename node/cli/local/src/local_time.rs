@@ -14,7 +14,7 @@ pub fn shown(rfc3339: &str) -> String {
     rfc3339.parse().map_or_else(|_| rfc3339.to_string(), local)
 }
 
-/// Parses an absolute or relative time. A time of day or a duration is taken to lie before `now`.
+/// Parses an absolute or relative time. A weekday, a time of day or a duration is taken to lie before `now`.
 pub fn parse(text: &str, now: &ZonedDateTime) -> Option<ZonedDateTime> {
     let text = text.trim();
     let zone = now.time_zone().clone();
@@ -33,6 +33,15 @@ pub fn parse(text: &str, now: &ZonedDateTime) -> Option<ZonedDateTime> {
             Some("") => return day.start_of_day().ok(),
             Some(time) => return on(&day, time_of_day(time)?),
             None => {}
+        }
+    }
+    let (word, time) = text.split_once(' ').unwrap_or((text, "00:00"));
+    // Today's weekday with a later time means last week.
+    for day in std::iter::successors(Some(now.clone()), |day| day.yesterday().ok()).take(8) {
+        if day.strftime("%A").to_string().eq_ignore_ascii_case(word)
+            && let Some(then) = on(&day, time_of_day(time.trim())?).filter(|then| then <= now)
+        {
+            return Some(then);
         }
     }
     if let Some(time) = time_of_day(text) {
@@ -58,6 +67,11 @@ mod tests {
             ("14:30", "12-24 14:30"),
             ("yesterday", "12-24 00:00"),
             ("yesterday 18:00", "12-24 18:00"),
+            ("tuesday", "12-22 00:00"),
+            ("Friday", "12-25 00:00"),
+            ("friday 14:00", "12-18 14:00"),
+            ("saturday 8:30", "12-19 08:30"),
+            ("2 hours ago", "12-25 07:15"),
             ("2026-12-20", "12-20 00:00"),
             ("2026-12-20 18:05", "12-20 18:05"),
             ("2026-12-20T18:05:00Z", "12-20 19:05"),
@@ -70,7 +84,7 @@ mod tests {
                 "{text}"
             );
         }
-        for text in ["", "10", "soon", "yesterday noon", "25:00"] {
+        for text in ["", "10", "soon", "yesterday noon", "monday noon", "25:00"] {
             assert_eq!(parse(text, &now), None, "{text}");
         }
     }

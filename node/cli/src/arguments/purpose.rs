@@ -4,8 +4,8 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 
 /// The commands that read what every node knows. Every list here is separated by commas.
-const READING: &str = "status,top,ls,du,get,history,members,layout,layout wait,quota list,quota get,public,\
-    public list,machines,machines list,mounts,mounts list,token list,tls status,tls list,snapshot,snapshot list,\
+const READING: &str = "status,top,ls,du,get,history,log,members,layout,layout wait,quota list,quota get,\
+    public,public list,machines,machines list,mounts,mounts list,token list,tls status,tls list,snapshot,snapshot list,\
     snapshot show,snapshot space,snapshot exclusions,backup,backup list,debug bundle,webhook,webhook show,user,\
     user list,user export,group,group list";
 /// The commands that only read if they are given no more than one of [`SHOWING`].

@@ -29,6 +29,10 @@ fn size_of_entry(entry: &FileEntry) -> String {
     }
 }
 
+fn author(version: &VersionView) -> String {
+    version.by.as_ref().map_or("-", |by| &by.name).to_string()
+}
+
 /// Prints the versions of `path`, oldest first.
 pub fn run(node: &Node, path: &str, json: bool) -> anyhow::Result<()> {
     let past = node.reply(ListVersions {
@@ -58,6 +62,7 @@ fn show_history(node: &Node, path: &str, past: &VersionsView) {
                 shown(&snapshot.time),
                 shown(&entry.mtime),
                 size_of_entry(entry),
+                author(version),
                 format!("{}{now}{former}", snapshot.name),
             ]
         });
@@ -65,6 +70,7 @@ fn show_history(node: &Node, path: &str, past: &VersionsView) {
             Left("AS OF", 19),
             Left("MODIFIED", 19),
             Right("SIZE", 13),
+            Left("BY", 0),
             Left("SNAPSHOT", 0),
         ];
         print(&table(2, columns, rows));
@@ -76,15 +82,30 @@ fn show_history(node: &Node, path: &str, past: &VersionsView) {
                 format!("({hidden} older entries are not shown)"),
                 String::new(),
                 String::new(),
+                String::new(),
+                String::new(),
             ]);
         }
-        for VersionView { snapshot, entry, .. } in past.deleted.iter().rev() {
+        for version in past.deleted.iter().rev() {
+            let VersionView { snapshot, entry, .. } = version;
             let name = printable(entry.path.rsplit('/').next().unwrap_or_default());
             let slash = if entry.kind == "directory" { "/" } else { "" };
-            rows.push([shown(&snapshot.time), size_of_entry(entry), name + slash]);
+            let removed_at = version
+                .removed_at
+                .as_deref()
+                .map_or_else(|| "-".to_string(), shown);
+            rows.push([
+                shown(&snapshot.time),
+                removed_at,
+                author(version),
+                size_of_entry(entry),
+                name + slash,
+            ]);
         }
         let columns = [
             Left("LAST SEEN", 19),
+            Left("REMOVED", 0),
+            Left("BY", 0),
             Right("SIZE", 13),
             Left("DELETED OR MOVED", 0),
         ];
