@@ -21,8 +21,8 @@ const GATHERING: Duration = Duration::from_secs(1);
 /// While there is more to do, the job rests for this multiple of the time that it took to plan.
 const PAUSE_PER_PLAN: u32 = 4;
 const BYTES_MAX: u64 = 256 << 20;
-/// The journal's part of the smallest data directory.
-const DIRECTORY_PERCENT: u64 = 1;
+/// The journal may take one part in this many of the smallest data directory.
+const DIRECTORY_DIVISOR: u64 = 100;
 /// While space is low, the journal keeps one part in this many.
 const LOW_SPACE_DIVISOR: u64 = 4;
 
@@ -104,7 +104,7 @@ impl Job {
 fn cap_bytes(directory_sizes: Vec<u64>, is_low: bool) -> u64 {
     let known = directory_sizes.into_iter().filter(|bytes| *bytes > 0);
     let usual_bytes = known
-        .map(|bytes| bytes / 100 * DIRECTORY_PERCENT)
+        .map(|bytes| bytes / DIRECTORY_DIVISOR)
         .fold(BYTES_MAX, u64::min);
     match is_low {
         true => usual_bytes.min(WORTH_FREEING_BYTES.max(usual_bytes / LOW_SPACE_DIVISOR)),

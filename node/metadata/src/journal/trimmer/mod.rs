@@ -187,7 +187,10 @@ impl JournalTrimmer {
             plan = count.plan_forgetting(view)?;
         }
         if plan == TrimPlan::Done && count.is_outdated(now_s) {
+            // The actors that were checked before the changes still need a count of their own.
+            let changed_bytes = count.changed_bytes.filter(|_| count.actors_after.is_some());
             count = Count::begin(view, count.actors_after, now_s)?;
+            count.changed_bytes = changed_bytes;
             plan = TrimPlan::Continue;
         }
         self.count = Some(count);
@@ -204,14 +207,14 @@ impl JournalTrimmer {
         let (entries, mut is_end) = entries_after(view, after)?;
         let mut work = Work::default();
         let mut erased = Vec::new();
-        for mut entry in entries {
+        for entry in entries {
             if entry.index > purge || work.is_enough() {
                 is_end = true;
                 break;
             }
             after = entry.index;
-            let is_purged = match &mut entry.content {
-                Content::Events(row) => purges.erase_from(after, row),
+            let is_purged = match &entry.content {
+                Content::Events(row) => purges.erase_from(after, &mut row.clone()),
                 Content::Act(row) => {
                     (row.act.path.as_ref()).is_some_and(|path| purges.hides_path(after, path))
                 }

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
+use quorumfs_proto::FileKind;
 use quorumfs_proto::journal::{NamedActor, Principal};
 
 use super::entries::{Content, Entry};
@@ -19,10 +20,12 @@ use crate::view::View;
 
 /// Maximum number of owners, and of the machines and user IDs of each, that have shares of their own.
 const OWNERS_MAX: usize = 1024;
-const PARTS_MAX: usize = if cfg!(test) { 8 } else { 512 };
+const PARTS_MAX: usize = if cfg!(test) { 32 } else { 512 };
 const CACHED_ACTORS_MAX: usize = 4096;
 /// The key of a row, its rows in `journal_segments`, and the database's own bytes, approximately.
 const ENTRY_OVERHEAD_BYTES: u64 = 48;
+/// The further rows of `journal_segments` for an event about a directory, approximately.
+const DIRECTORY_EVENT_BYTES: u64 = 64;
 /// The row of an actor, approximately. In a common share, each entry may have brought its own.
 const ACTOR_BYTES: u64 = 128;
 /// Stands for all that found no room.
@@ -53,7 +56,8 @@ pub(super) struct Shares {
 fn digest(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
-    hasher.finish().max(OTHERS + 1)
+    // It must differ from `OTHERS`.
+    hasher.finish() | 1
 }
 
 /// Acts count as a machine of their own, so that changes of files cannot push out the same owner's acts.
@@ -90,8 +94,12 @@ impl Shares {
             let share = self.share_of(view, *actor, matches!(entry.content, Content::Act(_)))?;
             let bytes = match &entry.content {
                 Content::Events(row) => {
-                    let own = row.events.iter().filter(|(_, change)| change.actor == position);
-                    (all_bytes * own.count() as u64).div_ceil(row.events.len().max(1) as u64)
+                    let changes = row.events.iter().map(|(_, change)| change);
+                    let own = changes.filter(|change| change.actor == position);
+                    let part_bytes =
+                        (all_bytes * own.clone().count() as u64).div_ceil(row.events.len().max(1) as u64);
+                    let directories = own.filter(|change| change.subject.kind == FileKind::Directory);
+                    part_bytes + directories.count() as u64 * DIRECTORY_EVENT_BYTES
                 }
                 Content::Act(_) => all_bytes,
             };

@@ -335,7 +335,7 @@ fn within_a_credential_the_largest_user_id_gives_way() {
 fn invented_user_ids_multiply_neither_gaps_nor_actors() {
     let mut journal = Journal::new();
     let quiet = journal.record(BEN, EventKind::Created, "b/file");
-    for uid in 100..400 {
+    for uid in 100_u32..400 {
         journal.add_actor(uid.into(), 7, None, Some(uid));
         journal.record(uid.into(), EventKind::Created, "a/file");
     }
