@@ -289,30 +289,30 @@ impl WritePath {
             self.grant(&mutation, reserved_bytes, has_reserved).await
         };
         is_on_reserve |= grant == Grant::MetadataReserve;
-        let result =
-            if grant == Grant::Nothing {
-                self.reject(request, FsError::NoSpace).await
-            } else {
-                let reservation = (reserved_bytes > 0).then(|| self.space.begin_reservation(reserved_bytes));
-                if matches!(reservation, Some(None)) {
-                    return Ok(Refusal::unavailable("recent calls may have taken the space").into());
-                }
-                let unconfirmed = self.unconfirmed(&stored).await;
-                if !unconfirmed.is_empty() {
-                    return Ok(ClientResponse::Refused(Refusal::PutAgain { chunks: unconfirmed }));
-                }
-                let is_confined = !command.chunks.is_empty()
-                    && self.context.view().session_token(request.session).is_some();
-                if is_confined
-                    && let Err(refusal) = Box::pin(declared::check(&self.context, &command.chunks)).await
-                {
-                    // A holder may have failed, so the next put must replicate the chunk again.
-                    self.holders.lock().forget(&stored);
-                    return Ok(refusal.into());
-                }
-                // Only the log knows whether a rename needs space.
-                let spare = (!self.context.consensus.has_room()).then(|| Box::new(mutation.clone()));
-                match self.decide(grant, self.body_of(mutation, by, is_on_reserve), &stored).await {
+        let result = if grant == Grant::Nothing {
+            self.reject(request, FsError::NoSpace).await
+        } else {
+            let reservation = (reserved_bytes > 0).then(|| self.space.begin_reservation(reserved_bytes));
+            if matches!(reservation, Some(None)) {
+                return Ok(Refusal::unavailable("recent calls may have taken the space").into());
+            }
+            let unconfirmed = self.unconfirmed(&stored).await;
+            if !unconfirmed.is_empty() {
+                return Ok(ClientResponse::Refused(Refusal::PutAgain { chunks: unconfirmed }));
+            }
+            let is_confined =
+                !command.chunks.is_empty() && self.context.view().session_token(request.session).is_some();
+            if is_confined
+                && let Err(refusal) = Box::pin(declared::check(&self.context, &command.chunks)).await
+            {
+                // A holder may have failed, so the next put must replicate the chunk again.
+                self.holders.lock().forget(&stored);
+                return Ok(refusal.into());
+            }
+            // Only the log knows whether a rename needs space.
+            let spare = (!self.context.consensus.has_room()).then(|| Box::new(mutation.clone()));
+            let body = self.body_of(mutation, by, is_on_reserve);
+            match self.decide(grant, body, &stored).await {
                 Ok(ApplyResult::TooFragmented(fragmented)) => return Err(fragmented),
                 // Usually a confirmation has only expired. Then no chunk is listed, and the client repeats
                 // just the command.
@@ -329,7 +329,7 @@ impl WritePath {
                 Err(ProposeError::NoSpace) => self.reject(request, FsError::NoSpace).await,
                 decided => reply_to(decided),
             }
-            };
+        };
         if matches!(result, ClientResponse::Outcome(_)) {
             self.holders.lock().forget(&stored);
         }
