@@ -346,8 +346,8 @@ pub struct VersionView {
     /// The file's path of that time, if it has been renamed or moved since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former_path: Option<String>,
-    /// Who last wrote this version of a file, or who removed or renamed a deleted entry. Absent if the journal
-    /// does not tell.
+    /// Who last wrote this version of a file, or who removed or renamed a deleted entry. Absent if the
+    /// journal does not tell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<crate::journal::ActorView>,
     /// When a deleted entry was removed or renamed (RFC 3339); only together with `by`.

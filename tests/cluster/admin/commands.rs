@@ -255,7 +255,7 @@ fn mounted_path_is_not_misread() {
         mount.directory(),
         r#"top=$PWD; ln -s "$top" ../link; mkdir work; echo root >x; echo work >work/x; test $(quorumfs get ./x) = root; cd work
         for path in x ./x ../work/x "$top/work/x" "${top%/*}/link/work/x"; do
-            for command in rm get ls du verify history restore 'restore /x --to' 'put x' 'quota set'; do
+            for command in rm get ls du verify history log restore 'restore /x --to' 'put x' 'quota set'; do
                 fails "probably mean '/work/x'" quorumfs $command "$path"
             done
         done

@@ -83,7 +83,7 @@ const COMMANDS: &str = r#"quorumfs public add -- "$FOLDER"
     quorumfs backup list "./$FOLDER.backup"; quorumfs backup verify "./$FOLDER.backup"
     quorumfs backup restore --dry-run "./$FOLDER.backup" restored
     quorumfs rm -- "$FOLDER/$FOLDER"
-    quorumfs history -- "$FOLDER"
+    quorumfs history -- "$FOLDER"; quorumfs log -- "$FOLDER"; quorumfs log
     quorumfs snapshot list --long; quorumfs snapshot space -- "$SNAPSHOT"; quorumfs snapshot show -- "$SNAPSHOT"
     quorumfs restore --dry-run --at="$SNAPSHOT" -- "$FOLDER"
     quorumfs restore --at="$SNAPSHOT" -- "$FOLDER"

@@ -312,6 +312,7 @@ fn undo_and_the_nightly_backup_go_as_the_manual_says() {
     run(&block(SNAPSHOTS, "ls .snapshots"));
     run(&nightly);
     run(&block(SNAPSHOTS, "quorumfs history"));
+    run(&block(SNAPSHOTS, "quorumfs log projects"));
     run(&nightly);
     assert_eq!(
         run(

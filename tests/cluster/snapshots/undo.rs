@@ -25,7 +25,7 @@ fn restores_file() {
     run("mkdir -p tree/below a/b; chown 7 a/b; echo one >a/b/letter; quorumfs snapshot create first");
     run("quorumfs snapshot create same; echo second >a/b/letter; quorumfs snapshot create second");
     assert_eq!(
-        run("quorumfs history a/b/letter | tail -n +2 | cut -c53-"),
+        run("quorumfs history a/b/letter | tail -n +2 | cut -c53- | sed -E 's/B +[^ ]+ +/B  /'"),
         "4 B  same\n7 B  second  (current)\n"
     );
     assert_eq!(

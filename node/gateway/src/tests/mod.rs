@@ -5,6 +5,7 @@ mod archives;
 mod cluster;
 mod downloads;
 mod failures;
+mod journal;
 mod listings;
 mod slow_clients;
 mod slow_cluster;

@@ -152,11 +152,13 @@ impl<'c> Recorder<'c> {
         let Some(record) = record.filter(|record| record.attributes.links > 0) else {
             return Ok(());
         };
-        if kind == EventKind::Permissions && record.attributes.kind == FileKind::Directory {
+        // Without this event, a directory that is closed and then deleted would show its names again.
+        let guards_names = kind == EventKind::Permissions && record.attributes.kind == FileKind::Directory;
+        if guards_names {
             self.draft.directories.forget(inode);
         }
         let stamp = self.stamp(transaction.writer, record.stamp, kind);
-        if record.stamp == Some(stamp) {
+        if record.stamp == Some(stamp) && !guards_names {
             return Ok(());
         }
         let subject = Subject {
