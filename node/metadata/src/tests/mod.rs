@@ -18,6 +18,7 @@ mod freeing;
 mod full_disk;
 mod history;
 mod holds;
+mod journal_pages;
 mod key_listing;
 mod levels;
 mod listing;
