@@ -39,6 +39,7 @@ RESTORES = "test(=backup::restores::random_restores_are_right_and_harmless)"
 THEFTS = "test(=access::thefts::stolen_machine_is_shut_out_and_others_work)"
 VOLUMES = "test(=containers::histories::volumes_have_one_writer_and_recover)"
 FOLDERS = "test(=access::permissions::folders::teams_share_their_work_and_nothing_else)"
+JOURNAL = "test(=journal::journal_tells_who_did_what_and_undo_spares_others)"
 DOCTOR = "test(=setup::doctor::doctor_fails_exactly_if_the_node_does)"
 # The other tests whose calls or faults depend on the seed.
 RANDOM_TESTS = {
@@ -206,6 +207,7 @@ def simulated_jobs(options: argparse.Namespace) -> list[Job]:
         simulation(30, "--hardware"),
         simulation(10, "--returns"),
         simulation(6, "--full"),
+        Job("journal", ["QUORUMFS_TEST_JOURNAL=30", *scenarios, "-E", JOURNAL, "--no-capture"], 30),
         Job(f"1/{SCENARIO_PARTS} of the scenarios", [*scenarios, f"--partition=hash:{{part}}/{SCENARIO_PARTS}"], 1),
         *(Job(f"scenarios {part}", [*scenarios, "--run-ignored", "all", f"--partition=hash:{part}"]) for part in parts),
         Job("lease model", [*nice, "cargo", "nextest", "run", *quiet, "--workspace", "--test", "model", "--run-ignored", "all"]),

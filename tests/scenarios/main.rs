@@ -21,6 +21,7 @@ mod groups;
 mod health;
 mod holders;
 mod incarnations;
+mod journal;
 mod lan;
 mod last_copy;
 mod leadership;

@@ -55,7 +55,7 @@ impl Mount {
         ))
     }
 
-    fn start(mounting: impl Future<Output = files::Mount>) -> Mount {
+    pub fn start(mounting: impl Future<Output = files::Mount>) -> Mount {
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()

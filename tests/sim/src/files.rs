@@ -105,7 +105,22 @@ impl Mount {
         fs_options: FsOptions,
         risk: &'static Risk,
     ) -> LocalBoxFuture<'static, Mount> {
-        Mount::start(addresses, token, fs_options, risk, None)
+        Mount::start(addresses, token, fs_options, risk, None, None)
+    }
+
+    /// Starts a mount that tells the cluster `client` about itself.
+    pub fn described_as(
+        addresses: Vec<String>,
+        token: Option<MountToken>,
+        durability: Durability,
+        client: SessionClient,
+    ) -> LocalBoxFuture<'static, Mount> {
+        let options = FsOptions {
+            durability,
+            ..FsOptions::default()
+        };
+        let risk = Risk::new(durability == Durability::Fsync);
+        Mount::start(addresses, token, options, risk, None, Some(client))
     }
 
     /// Starts a mount that saves its changes in `queues`, after it has committed those that it finds there.
@@ -119,7 +134,7 @@ impl Mount {
             ..FsOptions::default()
         };
         let risk = Risk::new(durability == Durability::Fsync);
-        Mount::start(addresses, None, options, risk, Some(queues.to_owned()))
+        Mount::start(addresses, None, options, risk, Some(queues.to_owned()), None)
     }
 
     fn start(
@@ -128,6 +143,7 @@ impl Mount {
         fs_options: FsOptions,
         risk: &'static Risk,
         queues: Option<PathBuf>,
+        described: Option<SessionClient>,
     ) -> LocalBoxFuture<'static, Mount> {
         let durability = fs_options.durability;
         Box::pin(async move {
@@ -135,8 +151,10 @@ impl Mount {
             let options = ClientOptions {
                 addresses,
                 token,
-                // With an identity, the cluster awaits the mount's return for 30 days.
-                client: if history::get().is_some() || queues.is_some() {
+                client: if let Some(client) = described {
+                    client
+                } else if history::get().is_some() || queues.is_some() {
+                    // With an identity, the cluster awaits the mount's return for 30 days.
                     SessionClient::mount(MountId(rand::random()), None, "simulation", "/mnt".as_ref())
                 } else {
                     SessionClient::default()

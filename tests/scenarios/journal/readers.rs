@@ -1,0 +1,196 @@
+//! What users may see of the journal.
+//!
+//! The oracle knows only owners, groups and modes. That suffices here, because a directory's ACL names no
+//! other group than its own, and directories never move between teams.
+
+use serde_json::{Value, json};
+
+use super::cast::{Cast, TEAMS, USERS, list};
+use super::ledger::{Ledger, lines, path_in, shows};
+use super::tree::{FOLDERS, Id, Place, Tree, folder_of, is_within};
+
+/// A path in an entry.
+pub struct Name {
+    pub place: Place,
+    /// Whether each of the [`USERS`] could list it at that time.
+    was_listable: [bool; 3],
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Sight {
+    Never,
+    /// A directory has moved or gone since, and its old and new permissions disagree.
+    Open,
+    Always,
+}
+
+/// The present teams of each of the [`USERS`].
+pub struct Members(pub [Vec<&'static str>; 3]);
+
+impl Members {
+    pub fn new() -> Members {
+        Members(USERS.each_ref().map(|user| user.teams.to_vec()))
+    }
+
+    /// Notes who can list `place` now.
+    pub fn name(&self, tree: &Tree, place: &Place) -> Name {
+        Name {
+            place: place.clone(),
+            was_listable: std::array::from_fn(|user| self.can_list(user, tree, place)),
+        }
+    }
+
+    fn can_list(&self, user: usize, tree: &Tree, place: &Place) -> bool {
+        self.0[user].contains(&folder_of(&place.path))
+            && place
+                .directories
+                .iter()
+                .all(|id| self.is_admitted(user, tree, *id))
+    }
+
+    fn is_admitted(&self, user: usize, tree: &Tree, directory: Id) -> bool {
+        let node = tree.nodes[directory];
+        let is_own_group = |(team, gid): &(&str, u32)| *gid == node.gid && self.0[user].contains(team);
+        let wanted = if node.uid == USERS[user].uid {
+            0o500
+        } else if TEAMS.iter().any(is_own_group) {
+            0o050
+        } else {
+            0o005
+        };
+        node.mode.is_some_and(|mode| mode & wanted == wanted)
+    }
+
+    fn sight(&self, user: usize, tree: &Tree, name: &Name) -> Sight {
+        let directories = &name.place.directories;
+        let own = *directories.last().expect("an entry is in a folder");
+        let is_listable_now = tree
+            .places_of(own)
+            .first()
+            .map(|place| self.can_list(user, tree, place) && self.is_admitted(user, tree, own));
+        let closed = Vec::from_iter(
+            directories
+                .iter()
+                .filter(|id| !self.is_admitted(user, tree, **id)),
+        );
+        let is_closed_now = closed.iter().any(|id| tree.has_name(**id));
+        if !name.was_listable[user] || (is_closed_now && is_listable_now != Some(true)) {
+            Sight::Never
+        } else if closed.is_empty() && is_listable_now != Some(false) {
+            Sight::Always
+        } else {
+            Sight::Open
+        }
+    }
+}
+
+/// A look at the journals of all users.
+pub struct Review<'a> {
+    pub cast: &'a Cast<'a>,
+    pub slot: usize,
+    pub ledger: &'a Ledger,
+    pub tree: &'a Tree,
+    pub members: &'a Members,
+}
+
+impl Review<'_> {
+    pub fn run(&self) {
+        for (user, account) in USERS.iter().enumerate() {
+            let teams = &self.members.0[user];
+            for folder in teams {
+                self.check_folder(user, folder);
+            }
+            // A user may be refused these, or get an empty list.
+            let foreign = FOLDERS
+                .iter()
+                .filter(|folder| !teams.contains(*folder))
+                .map(ToString::to_string);
+            for request in foreign.chain([format!("{}?by=machine:desk-1", teams[0])]) {
+                let reply = self
+                    .cast
+                    .get(Some(account), self.slot, &format!("/journal/{request}"));
+                let reply = reply.expect(&[200, 400, 403, 404]);
+                if reply.status == 200 {
+                    let page: Value = reply.json();
+                    assert!(
+                        list(&page, "events").is_empty(),
+                        "{} gets for {request}: {page}",
+                        account.name
+                    );
+                }
+            }
+        }
+    }
+
+    fn check_folder(&self, user: usize, folder: &str) {
+        let who = USERS[user].name;
+        let pages = self
+            .ledger
+            .read(self.cast, Some(&USERS[user]), self.slot, folder, "&limit=40");
+        assert!(pages.acts.is_empty(), "{who} sees acts:\n{}", lines(&pages.acts));
+        for gap in &pages.gaps {
+            let path = path_in(gap, "path").expect("a path");
+            let has_only_name = gap["actor"] == json!({"name": gap["actor"]["name"]});
+            assert!(
+                has_only_name && is_within(path, folder),
+                "{who} sees {gap} in {folder}"
+            );
+        }
+        for event in &pages.events {
+            self.check_shown(user, event);
+        }
+        // This is read later, so that an entry which is trimmed meanwhile is not missed.
+        for event in self.ledger.read(self.cast, None, self.slot, folder, "").events {
+            let record = self.ledger.record_of(&event);
+            let shown = pages
+                .events
+                .iter()
+                .find(|shown| shown["cursor"] == event["cursor"]);
+            let due = Vec::from_iter(
+                record
+                    .names
+                    .iter()
+                    .filter(|name| self.members.sight(user, self.tree, name) == Sight::Always),
+            );
+            let is_due = !record.may_be_purged && due.iter().any(|name| is_within(&name.place.path, folder));
+            let is_shown = shown.is_some_and(|shown| due.iter().all(|name| shows(shown, &name.place.path)));
+            assert!(
+                is_shown || !is_due,
+                "{who} should see {event} in {folder}, but sees {shown:?}"
+            );
+        }
+    }
+
+    fn check_shown(&self, user: usize, event: &Value) {
+        let who = USERS[user].name;
+        let record = self.ledger.record_of(event);
+        let full = &record.event;
+        let shown = Vec::from_iter(
+            ["path", "from"]
+                .into_iter()
+                .filter_map(|field| path_in(event, field)),
+        );
+        for path in &shown {
+            let name = record.names.iter().find(|name| name.place.path == *path);
+            let name = name.unwrap_or_else(|| panic!("{who} sees {event} for {full}"));
+            assert!(
+                self.members.sight(user, self.tree, name) != Sight::Never,
+                "{who} sees {event}, but {} list {path}",
+                if name.was_listable[user] {
+                    "can no longer"
+                } else {
+                    "could not"
+                }
+            );
+        }
+        let has_kind = if shown.len() == record.names.len() {
+            event["kind"] == full["kind"]
+        } else if path_in(event, "path") == path_in(full, "from") {
+            event["kind"] == "removed"
+        } else {
+            event["kind"] == "created" || (event["kind"] == "written" && full["replaces"] == true)
+        };
+        let has_only_name = event["actor"] == json!({"name": full["actor"]["name"]});
+        assert!(has_kind && has_only_name, "{who} sees {event} for {full}");
+    }
+}
