@@ -183,6 +183,10 @@ impl RowWriter {
 
 /// The features' parts of the summary. Their fields and mutating methods are private to each feature.
 impl RowWriter {
+    pub(crate) fn count_directory_move(&mut self) {
+        self.view.summary.directory_moves += 1;
+    }
+
     pub(crate) fn backups_mut(&mut self) -> &mut BackupState {
         &mut self.view.summary.backups
     }

@@ -47,7 +47,7 @@ pub(crate) fn track_places(transaction: &mut Transaction) -> Result<(), StorageF
         let is_linked = record.attributes.links > 0;
         let is_directory = record.attributes.kind == FileKind::Directory;
         if is_directory && (record.attributes.size > 0 || changes.iter().any(|change| !change.is_added)) {
-            transaction.writer.view.summary.directory_moves += 1;
+            transaction.writer.count_directory_move();
         }
         let is_shared = !is_directory && had_several_names(record.attributes.links, changes);
         if is_shared {
