@@ -64,7 +64,7 @@ fn laptop_samba_and_volume_name_their_actors() {
     );
 
     for step in ["true", "quorumfs user remove anna >&2"] {
-        let log = printed_entries(&run(a, &format!("{step}; quorumfs --json log /")));
+        let log = printed_entries(&run(a, &format!("{step}; quorumfs --json log -n 1000")));
         assert_actor(
             &actor_of(&log, "created", "office/from-laptop"),
             &json!({"name": "anna", "user": "anna", "machine": "laptop", "through": "mount"}),
