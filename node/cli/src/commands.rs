@@ -37,6 +37,7 @@ pub mod sync;
 pub mod tls;
 pub mod token;
 pub mod top;
+pub mod undo;
 pub mod user;
 pub mod verify;
 pub mod volume;

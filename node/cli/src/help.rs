@@ -60,6 +60,7 @@ const EXAMPLES: [&str; 45] = [
     "log --user anna --follow",
     "restore projects/plan.odt",
     "restore projects --at 14:30 --dry-run",
+    "restore projects --by laptop --since 14:00",
     "backup add vault --every 1d",
     "backup init /backup/shared",
     "backup run vault --limit-rate 5MB",

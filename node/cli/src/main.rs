@@ -34,7 +34,7 @@ use commands::debug::{self, DebugAction};
 use commands::{
     audit, backup, bench, completions, disk, doctor, du, get, group, history, init, invite, join, kubernetes,
     layout, leave, log, ls, machines, man, members, mounts, public, put, quota, restore, rm, settings, share,
-    snapshot, status, stolen, sync, tls, token, top, user, verify, volume, volume_plugin, webhook,
+    snapshot, status, stolen, sync, tls, token, top, undo, user, verify, volume, volume_plugin, webhook,
 };
 
 const VERSION: &str = quorumfs_macros::version!();
@@ -148,7 +148,10 @@ fn run(arguments: &'static Arguments) -> anyhow::Result<ExitCode> {
         Command::Backup(wanted) => return backup::run(connection, wanted, json),
         Command::History(wanted) => history::run(&node()?, &wanted.path, json)?,
         Command::Log(wanted) => log::run(&node()?, wanted, json)?,
-        Command::Restore(options) => restore::run(&node()?, options, json)?,
+        Command::Restore(options) => match &options.by {
+            Some(by) => return undo::run(&node()?, options, by, json),
+            None => restore::run(&node()?, options, json)?,
+        },
         Command::Top(wanted) => return top::run(connection, wanted, json),
         Command::Audit(wanted) => return audit::run(&node()?, wanted.last, json),
         Command::Webhook { action } => webhook::run(&node()?, action.as_ref(), json)?,

@@ -85,6 +85,7 @@ fn is_for_files(endpoint: Endpoint, path: &str) -> bool {
         "/shared/",
         "/archive",
         "/restore/",
+        "/undo/",
         "/versions",
         "/journal",
         "/usage",

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::snapshots::SnapshotView;
+use crate::snapshots::{EndedLock, SnapshotView};
 
 /// Who has made a change. Only administrators get more than the name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -238,4 +238,7 @@ pub struct Undone {
     /// The snapshot that preserves the state before the undo; null if nothing was changed.
     #[schema(required)]
     pub replaced_in: Option<SnapshotView>,
+    /// The WebDAV locks that an administrator's undo has ended, or would end.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ended_locks: Vec<EndedLock>,
 }

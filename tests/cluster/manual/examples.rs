@@ -345,8 +345,8 @@ fn encrypted_files_are_recovered_as_the_manual_says() {
     let mount = cluster.mount();
     let run = |printed: &str| {
         let here = printed
-            .replace("/mnt/shared", ".")
-            .replace("2026-12-24T1800", "good")
+            .replace("laptop", "uid:$(id -u)")
+            .replace("18:00", "\"$(cat ../began)\"")
             .replace(
                 "2026-12-24T193012-before-restore",
                 "$(ls .snapshots | grep before-restore)",
@@ -354,9 +354,8 @@ fn encrypted_files_are_recovered_as_the_manual_says() {
         shell(&cluster.script_in(mount.directory(), &here))
     };
     run("mkdir docs; echo plan >docs/plan.odt; quorumfs snapshot create good");
-    run("echo noise >docs/plan.odt.locked; rm docs/plan.odt");
-    run(&block(SNAPSHOTS, "quorumfs history docs"));
-    run(&block(SNAPSHOTS, "quorumfs restore docs"));
+    run("sleep 1; date '+%F %T' >../began; echo noise >docs/plan.odt.locked; rm docs/plan.odt");
+    run(&block(SNAPSHOTS, "quorumfs restore docs --by"));
     run(&block(SNAPSHOTS, "T193012-before-restore"));
     assert_eq!(
         run("cat docs/*; ls .snapshots | grep -v '^2.*[0-9]$'"),

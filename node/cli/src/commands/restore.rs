@@ -29,6 +29,14 @@ pub struct RestoreArgs {
     /// appended.
     #[arg(long, value_name = "PATH")]
     pub to: Option<String>,
+    /// Revert only the changes of this user, machine or token, as `quorumfs log` names it, and keep everybody
+    /// else's. Administrators can also write `user:NAME`, `machine:NAME`, `token:NAME` or `uid:NUMBER`. Exits
+    /// with 1 if some of these changes have to stay.
+    #[arg(long, value_name = "NAME", requires = "since", conflicts_with_all = ["at", "to"])]
+    pub by: Option<String>,
+    /// With --by: the local time from which changes are reverted, written as for --at.
+    #[arg(long, value_name = "TIME", requires = "by", conflicts_with_all = ["at", "to"])]
+    pub since: Option<String>,
     /// List what would be added, replaced and removed, without changing anything.
     #[arg(long)]
     pub dry_run: bool,
@@ -60,11 +68,11 @@ fn describe(restored: &Restored, changes_max: usize) -> String {
     if changes.is_empty() {
         text += " none.";
     }
-    text + &exclusions(restored) + &locks(restored, "Would end")
+    text + &exclusions(restored) + &locks(&restored.ended_locks, "Would end")
 }
 
 /// Returns one line for each overridden lock, each after a line feed.
-fn locks(restored: &Restored, verb: &str) -> String {
+pub fn locks(ended: &[EndedLock], verb: &str) -> String {
     let line = |lock: &EndedLock| {
         format!(
             "\n{verb} the WebDAV lock of {} on /{}",
@@ -72,7 +80,7 @@ fn locks(restored: &Restored, verb: &str) -> String {
             printable(&lock.path)
         )
     };
-    restored.ended_locks.iter().map(line).collect()
+    ended.iter().map(line).collect()
 }
 
 /// Returns one line for each excluded directory, each after a line feed.
@@ -198,7 +206,7 @@ fn show_restored(done: Restored) {
         entries(done.entries),
         size(done.bytes),
         exclusions(&done),
-        locks(&done, "Ended")
+        locks(&done.ended_locks, "Ended")
     );
     if done.removed > 0 {
         say!("Removed (not in that snapshot): {}.", entries(done.removed));

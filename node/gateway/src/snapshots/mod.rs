@@ -1,4 +1,4 @@
-//! The snapshot routes: management, version history and restore.
+//! The snapshot routes: management, version history, restore and undo.
 //!
 //! Files in snapshots need no routes of their own, because any path may contain `.snapshots/NAME`.
 
@@ -10,6 +10,7 @@ pub(crate) mod manage;
 pub(crate) mod omissions;
 pub(crate) mod restore;
 mod slow_deletion;
+mod undo;
 pub(crate) mod versions;
 
 use std::sync::Arc;
@@ -38,4 +39,5 @@ pub(super) fn routes() -> Routes<Arc<Service>> {
         .serve(endpoints::GetPurgeProgress::ROUTE, omissions::purge_progress)
         .serve(endpoints::ListVersions::ROUTE, versions::versions)
         .serve(endpoints::RestorePath::ROUTE, restore::restore)
+        .serve(endpoints::UndoChanges::ROUTE, undo::undo)
 }

@@ -35,6 +35,8 @@ use crate::files::pairs::Pair;
 use crate::files::path::{FilePath, encode_path};
 use crate::files::{MountCertificate, Unprivileged};
 
+pub(super) use self::rebuild::returns::{Powers, Returns, UnnamedCopy};
+
 /// Serves `RestorePath`.
 pub(crate) async fn restore(
     caller: Caller,
@@ -239,7 +241,11 @@ fn nominal_time_s(snapshot: &Snapshot) -> i64 {
 
 /// Fails if one of the `unfinished` mounts may have changed `to`, because the restore would destroy what no
 /// snapshot has.
-async fn require_saved(access: &Access, to: &[Name], unfinished: &[UnfinishedMount]) -> Result<(), ApiError> {
+pub(super) async fn require_saved(
+    access: &Access,
+    to: &[Name],
+    unfinished: &[UnfinishedMount],
+) -> Result<(), ApiError> {
     for UnfinishedMount { token, directories } in unfinished {
         for depth in 0..=to.len() {
             let Ok(found) = fs_result(access.resolve(&to[..depth]).await)? else {

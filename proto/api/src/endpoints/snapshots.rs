@@ -2,6 +2,7 @@
 
 use super::declaration::endpoints;
 use super::description::{INVALID_REQUEST, NO_LEADER, NO_QUORUM, NO_SUCH_SNAPSHOT};
+use crate::journal::{UndoRequest, Undone};
 use crate::snapshots::{
     CreatedSnapshot, DetailedSnapshot, ExclusionsView, NewSnapshot, NewSnapshotLock, NewSnapshotSettings,
     PurgeProgress, PurgeRequest, Purged, RestoreRequest, Restored, ScheduleView, SnapshotSettingsView,
@@ -199,6 +200,31 @@ endpoints! {
             423 => "The path is locked by a WebDAV client",
             NO_QUORUM,
             507 => "There is no space, or a quota is exceeded",
+        ],
+    }
+
+    /// Reverts the changes that one user, machine or token has made at or below a path since a time.
+    ///
+    /// Everybody else's changes stay, and so do those of the actor that conflict with them or that no
+    /// snapshot can revert; the response lists these. Before anything is changed, a new snapshot is taken.
+    /// `/copies` reports the progress. A repeated request skips what is done.
+    UndoChanges<'a> {
+        route: Post "/undo/{*path}",
+        empty_path: ["/"],
+        requires: Path(Write),
+        parameters: {
+            path: &'a [u8] = "The file or directory, which may have been deleted; empty for the root",
+        },
+        body: &'a UndoRequest,
+        response: Undone,
+        statuses: [
+            200 => "The result of the undo or dry run, which is complete if `kept_total` is 0",
+            400 => "The request is invalid, the name is ambiguous, or there are more than 200,000 changes",
+            404 => "Nobody of that name has made a change there since that time",
+            409 => "A mount is still committing changes",
+            501 => "The cluster has no journal yet",
+            NO_QUORUM,
+            507 => "There is no space",
         ],
     }
 

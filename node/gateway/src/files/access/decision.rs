@@ -9,7 +9,9 @@
 //! One rule is stricter than a mount: replacing a file needs write permission on it.
 
 use quorumfs_proto::access::AclDigest;
-use quorumfs_proto::command::{Condition, IfExists, NewInode, NewKind, RenameMode, Target};
+use quorumfs_proto::command::{
+    AttributeChanges, Condition, IfExists, NewInode, NewKind, Privileges, RenameMode, Target,
+};
 use quorumfs_proto::path_lock::PathLockAction;
 use quorumfs_proto::permissions::{READ, SEARCH, User, WRITE};
 use quorumfs_proto::scope::Owner;
@@ -53,6 +55,17 @@ impl Access {
         }
         Ok(decision.conditions)
     }
+}
+
+/// Whether `changes` set only the length of a file and the time of its data, as an unprivileged writer.
+fn is_rewrite(changes: &AttributeChanges) -> bool {
+    let rewrite = AttributeChanges {
+        size: changes.size,
+        mtime: changes.mtime,
+        privileges: Some(Privileges::Drop),
+        ..AttributeChanges::default()
+    };
+    changes.size.is_some() && *changes == rewrite
 }
 
 impl<'a> Decision<'a> {
@@ -122,6 +135,10 @@ impl<'a> Decision<'a> {
                 self.give_name(*to_parent, to_name, *mode == RenameMode::Replace, true)
                     .await
                     .map(drop)
+            }
+            // Whoever may write a file may also replace it, and choose the time of the replacement.
+            Operation::SetAttributes { inode, changes } if is_rewrite(changes) => {
+                self.require(*inode, WRITE).await.map(drop)
             }
             Operation::SetAttributes { inode, changes } => match self.consult(*inode).await? {
                 Some(found) => self.require_if(

@@ -15,7 +15,7 @@ use quorumfs_proto::key_listing::{KeyPage, KeyQuery, KeyReader};
 use quorumfs_proto::object::{ObjectDetail, ObjectLookup};
 use quorumfs_proto::path_lock::LockedPath;
 use quorumfs_proto::permissions::{LIST, READ, SEARCH};
-use quorumfs_proto::query::{DirectoryPage, EntryDetail, PastQuery, TypedQuery};
+use quorumfs_proto::query::{DirectoryPage, EntryDetail, FileUser, PastQuery, TypedQuery};
 use quorumfs_proto::quota::Quota;
 use quorumfs_proto::snapshot::{DeletedEntries, Version};
 use quorumfs_proto::{
@@ -83,11 +83,8 @@ impl Access {
         if files.is_empty() {
             return Ok(None);
         }
-        let query = Query::file_user(Vec::from_iter(files.iter().map(|(inode, _)| *inode)));
-        let patient = self.outlasting_eviction();
-        let asked = patient
-            .call(|filesystem| async move { without_time_limit(filesystem.metadata().ask(query)).await });
-        let Some(user) = asked.await? else {
+        let inodes = Vec::from_iter(files.iter().map(|(inode, _)| *inode));
+        let Some(user) = self.user_of(inodes).await? else {
             return Ok(None);
         };
         let mut advice = String::new();
@@ -101,6 +98,15 @@ impl Access {
             None => format!("{mount} does not tell whether it uses the files"),
         };
         Ok(Some(FileUse { description, advice }))
+    }
+
+    /// Like [`Access::use_of`], without a description. Only an administrator may learn which mount it is.
+    pub(crate) async fn user_of(&self, files: Vec<InodeNumber>) -> Result<Option<FileUser>, CallError> {
+        let query = Query::file_user(files);
+        let patient = self.outlasting_eviction();
+        let asked = patient
+            .call(|filesystem| async move { without_time_limit(filesystem.metadata().ask(query)).await });
+        asked.await
     }
 
     /// Fails if a mount uses one of the `files` that a restore would replace.

@@ -11,6 +11,8 @@
 //! Invariant: a new entry has its final permissions as soon as it has a name, because a repeated restore may
 //! keep them.
 
+pub(super) mod returns;
+
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -388,13 +390,8 @@ impl Rebuild {
     }
 
     fn set_attributes(&self, wanted: &Attributes, inode: Target) -> Operation {
-        let keeps_set_id = self.is_privileged || wanted.kind == FileKind::Directory;
         let changes = AttributeChanges {
-            mode: Some(if keeps_set_id {
-                wanted.mode
-            } else {
-                wanted.mode & !SET_ID_BITS
-            }),
+            mode: Some(restored_mode(wanted, self.is_privileged)),
             uid: Some(wanted.uid),
             gid: Some(wanted.gid),
             atime: Some(SetTime::At(wanted.atime)),
@@ -455,6 +452,14 @@ impl Rebuild {
             }
         }
         self.set_xattrs(wanted, values, present.inode).await
+    }
+}
+
+fn restored_mode(wanted: &Attributes, is_privileged: bool) -> u16 {
+    if is_privileged || wanted.kind == FileKind::Directory {
+        wanted.mode
+    } else {
+        wanted.mode & !SET_ID_BITS
     }
 }
 

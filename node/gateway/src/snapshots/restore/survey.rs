@@ -12,7 +12,7 @@ use quorumfs_proto::quota::{Quota, QuotaUse};
 use quorumfs_proto::{Attributes, FileKind, InodeNumber, Name, Query};
 
 use super::spared::Spared;
-use crate::files::access::Access;
+use crate::files::access::{Access, if_present};
 use crate::files::error::{ApiError, CallError};
 use crate::files::pairs::{Comparison, Pair, is_hard_linked};
 use crate::files::path::{child_path, display, joined};
@@ -187,17 +187,36 @@ impl Tally for Preflight {
 }
 
 impl QuotaForecast {
-    async fn add(&mut self, access: &Access, parent: InodeNumber, pair: &Pair) -> Result<(), CallError> {
+    async fn quotas_of(&mut self, access: &Access, parent: InodeNumber) -> Result<Arc<[Quota]>, CallError> {
         let quotas = match self.last.take() {
             Some((directory, quotas)) if directory == parent => quotas,
             _ => access.query(Query::quotas(parent)).await?.into(),
         };
+        self.last = Some((parent, Arc::clone(&quotas)));
+        Ok(quotas)
+    }
+
+    /// Counts an entry of `parent` without those below it.
+    pub(super) async fn add_single(
+        &mut self,
+        access: &Access,
+        parent: InodeNumber,
+        entry: &Attributes,
+    ) -> Result<(), CallError> {
+        // The change fails later if its directory is gone.
+        if let Some(quotas) = if_present(self.quotas_of(access, parent).await)? {
+            self.count(&quotas, entry);
+        }
+        Ok(())
+    }
+
+    async fn add(&mut self, access: &Access, parent: InodeNumber, pair: &Pair) -> Result<(), CallError> {
+        let quotas = self.quotas_of(access, parent).await?;
         if !quotas.is_empty() {
             for side in pair.wanted.iter().chain(&pair.other) {
                 visit_tree(access, side, |entry| self.count(&quotas, entry)).await?;
             }
         }
-        self.last = Some((parent, quotas));
         Ok(())
     }
 
