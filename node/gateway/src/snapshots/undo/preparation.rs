@@ -139,7 +139,7 @@ impl Prepared {
 /// Fails unless the name selects one actor that has made changes. Returns the beginning of the journal.
 fn require_changes(selection: &Selection, own: &Own) -> Result<Moment, ApiError> {
     let start = own.complete_after.ok_or_else(no_journal)?;
-    if own.actors.is_empty() {
+    if own.actors.is_empty() && own.incomplete.is_empty() {
         let path = display_names(&selection.path);
         return Err(ErrorCode::NotFound
             .because(format!(

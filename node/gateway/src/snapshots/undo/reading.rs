@@ -195,7 +195,8 @@ impl<'a> Reader<'a> {
             let Some(named) = actor_of(page, gap.actor) else {
                 continue;
             };
-            if !selection.selects(named) || gap.last.time < selection.since {
+            // The page also has the gaps that several actors share, and the actor may be one of them.
+            if named.actor.door == Door::Undo || gap.last.time < selection.since {
                 continue;
             }
             let directories = directories_of(page, gap.directory);
@@ -211,7 +212,7 @@ impl<'a> Reader<'a> {
                 None if !self.access.is_above_a_top(page, gap.directory, gap.last.time) => continue,
                 _ => selection.path.clone(),
             };
-            own.actors.insert(named.clone());
+            own.actors.extend(selection.selects(named).then(|| named.clone()));
             own.incomplete.insert(path);
         }
         Ok(())
