@@ -34,7 +34,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
 ];
 
 /// Each example appears in the help of the command that it runs.
-const EXAMPLES: [&str; 45] = [
+const EXAMPLES: [&str; 46] = [
     "init a b c",
     "init a b --witness c",
     "invite d",
