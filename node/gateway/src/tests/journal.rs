@@ -133,6 +133,23 @@ async fn a_name_needs_the_permissions_of_then_and_of_today() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_directory_that_can_only_be_searched_keeps_its_names() {
+    let rest = Rest::start().await;
+    let (team, user) = rest.make_team().await;
+    let room = rest.make(team, "room", NewKind::Directory).await;
+    rest.change_mode(room, 0o711).await;
+    let secret = rest.make(room, "secret", NewKind::Directory).await;
+    rest.make(secret, "early", NewKind::File).await;
+    rest.move_entry("team/room/secret", "team/room/told").await;
+    rest.make(secret, "late", NewKind::File).await;
+    for path in ["", "team", "team/room"] {
+        assert!(of_files(&rest.journal_for(&user, path).await).is_empty());
+    }
+    let page = rest.journal_for(&user, "team/room/told").await;
+    assert_eq!(of_files(&page), ["created team/room/told/late"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_directory_stays_as_open_as_it_was() {
     for has_snapshot in [false, true] {
         let rest = Rest::start().await;

@@ -163,13 +163,15 @@ impl<'a> Selection<'a> {
         plain: JournalEvent,
     ) -> Result<Option<JournalEvent>, CallError> {
         let (access, change) = (self.access, &event.change);
-        let mut to = access.visible_path(page, &change.location, event.time).await?;
+        let mut to = access
+            .visible_path(page, &change.location, event.time, self.path)
+            .await?;
         if to.is_none() {
             to = access.changed_top(page, event).await?;
         }
         let mut from = None;
         if let Some(location) = &change.from {
-            from = access.visible_path(page, location, event.time).await?;
+            from = access.visible_path(page, location, event.time, self.path).await?;
         }
         let is_requested = |location: Option<&Location>, shown: Option<&[Name]>| {
             (location.zip(shown))
@@ -211,7 +213,7 @@ impl<'a> Selection<'a> {
     pub(super) async fn gap(&self, page: &JournalPage, gap: &Gap) -> Result<Option<JournalGap>, CallError> {
         let (access, time) = (self.access, gap.last.time);
         let (actor, path) = match access
-            .visible_directory(page, gap.directory, time, SEARCH)
+            .visible_directory(page, gap.directory, time, SEARCH, self.path)
             .await?
         {
             _ if self.is_barred => return Ok(None),

@@ -204,9 +204,9 @@ impl<'a> Reader<'a> {
                 directory: *directory,
                 last_index: u64::MAX,
             }));
-            let visible = self
-                .access
-                .visible_directory(page, gap.directory, gap.last.time, LIST);
+            let visible =
+                self.access
+                    .visible_directory(page, gap.directory, gap.last.time, LIST, &selection.path);
             let path = match visible.await? {
                 Some(path) if selection.contains(&path, &directories) => path,
                 None if !self.access.is_above_a_top(page, gap.directory, gap.last.time) => continue,
@@ -338,7 +338,10 @@ impl<'a> Reader<'a> {
         location: &Location,
     ) -> Result<Spot, ApiError> {
         let directories = directories_of(page, location.directory);
-        let mut path = self.access.visible_path(page, location, event.time).await?;
+        let mut path = self
+            .access
+            .visible_path(page, location, event.time, &self.selection.path)
+            .await?;
         let is_top = self.selection.top == Some(event.change.subject.inode);
         let is_inside = path
             .as_ref()

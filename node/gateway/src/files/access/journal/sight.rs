@@ -6,6 +6,7 @@
 //! Invariants:
 //! - A name is visible only if its directory was in a top at that time, and each directory on the way is in
 //!   one today, or was when it was deleted. The permissions of both times must permit the listing.
+//! - So must those of the directories on the way, except where the request has itself named the next one.
 //! - A visible path begins with today's path of its top, because the names above that were out of reach.
 
 use std::collections::HashMap;
@@ -48,24 +49,27 @@ struct Top {
 }
 
 impl Access {
-    /// Whether the request may see the name at `location`, which an event of `time` has.
+    /// Whether the request may see an event of `time` at `location`, whose path it knows already.
     pub(crate) async fn sight(
         &self,
         page: &JournalPage,
         location: &Location,
         time: Timestamp,
     ) -> Result<bool, CallError> {
-        Ok(self.visible_path(page, location, time).await?.is_some())
+        let known = page.path_of(location);
+        Ok(self.visible_path(page, location, time, &known).await?.is_some())
     }
 
-    /// Like [`Access::sight`], and returns the path to show.
+    /// Returns the path to show for `location` in an event of `time`, if a request for the path `asked` may
+    /// see it.
     pub(crate) async fn visible_path(
         &self,
         page: &JournalPage,
         location: &Location,
         time: Timestamp,
+        asked: &[Name],
     ) -> Result<Option<Vec<Name>>, CallError> {
-        let directory = self.visible_directory(page, location.directory, time, LIST);
+        let directory = self.visible_directory(page, location.directory, time, LIST, asked);
         Ok(directory.await?.map(|mut path| {
             path.extend(location.name.clone());
             path
@@ -96,14 +100,15 @@ impl Access {
             .map(|top| top.path))
     }
 
-    /// Returns the path to show for the directory at position `directory` of `page`, if the request has the
-    /// `wanted` permissions on it both as of `time` and today.
+    /// Returns the path to show for the directory at position `directory` of `page`, if a request for the
+    /// path `asked` has the `wanted` permissions on it both as of `time` and today.
     pub(crate) async fn visible_directory(
         &self,
         page: &JournalPage,
         directory: u32,
         time: Timestamp,
         wanted: u16,
+        asked: &[Name],
     ) -> Result<Option<Vec<Name>>, CallError> {
         if !self.may_look_back_to(time) {
             return Ok(None);
@@ -123,7 +128,19 @@ impl Access {
         let Some(top) = top.filter(|top| top.depth < chain.len()) else {
             return Ok(None);
         };
-        let wanted_at = |depth: usize| if depth + 1 == chain.len() { wanted } else { SEARCH };
+        let shown = [&top.path[..], recorded.get(top.depth..).unwrap_or_default()].concat();
+        let named = shown.iter().zip(asked).take_while(|(one, other)| one == other);
+        // The position of the first directory whose listing the path would give away.
+        let listed_from = top.depth + named.count().saturating_sub(top.path.len());
+        let wanted_at = |depth: usize| {
+            if depth + 1 == chain.len() {
+                wanted
+            } else if depth < listed_from {
+                SEARCH
+            } else {
+                LIST
+            }
+        };
         let was_open =
             (top.checked_from..chain.len()).all(|depth| self.passes(&chain[depth].then, wanted_at(depth)));
         let is_top_open =
@@ -146,9 +163,7 @@ impl Access {
                 return Ok(None);
             }
         }
-        Ok(Some(
-            [&top.path[..], recorded.get(top.depth..).unwrap_or_default()].concat(),
-        ))
+        Ok(Some(shown))
     }
 
     /// Whether the directory at position `directory` of `page` may have had one of the request's tops below
