@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::io::Write as _;
 
 use anyhow::Context as _;
-use quorumfs_api::journal::{JournalEvent, JournalEventKind, JournalGap};
+use quorumfs_api::journal::{ActorView, JournalEvent, JournalEventKind, JournalGap};
 use quorumfs_api_client::decode;
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::Column::Left;
@@ -50,6 +50,8 @@ impl Entry {
 pub struct Printer {
     json: bool,
     has_entries: bool,
+    /// Whether the reader is an administrator. Nobody else learns of machines.
+    has_machines: bool,
     /// The gaps that have been reported, by actor and beginning. Pages repeat a gap, and its end may grow.
     gaps: BTreeSet<(String, String)>,
 }
@@ -59,6 +61,7 @@ impl Printer {
         Printer {
             json,
             has_entries: false,
+            has_machines: false,
             gaps: BTreeSet::new(),
         }
     }
@@ -78,7 +81,12 @@ impl Printer {
                 .try_for_each(|entry| write(&format!("{}\n", entry.json)));
         }
         let columns = COLUMNS.map(|(heading, width)| Left(if is_first { heading } else { "" }, width));
-        write(&table(2, columns, entries.iter().map(|entry| row(&entry.event))))
+        let rows = entries.iter().map(|entry| row(&entry.event));
+        self.has_machines |= entries.iter().any(|entry| entry.event.actor.through.is_some());
+        write(&match self.has_machines {
+            true => table(2, columns, rows),
+            false => table(2, without_machine(columns), rows.map(without_machine)),
+        })
     }
 
     /// Reports the gaps of `page` that are new.
@@ -100,6 +108,10 @@ impl Printer {
     }
 }
 
+fn without_machine<T>([time, person, _, what, place]: [T; 5]) -> [T; 4] {
+    [time, person, what, place]
+}
+
 fn write(text: &str) -> anyhow::Result<()> {
     (std::io::stdout().write_all(for_stdout(text).as_bytes())).context("cannot write the output")
 }
@@ -119,6 +131,32 @@ fn description(gap: &JournalGap) -> String {
     )
 }
 
+/// Returns the name of `actor`. The people at a shared mount who are no users differ only in their IDs.
+fn person(actor: &ActorView) -> String {
+    match (&actor.user, actor.uid) {
+        (None, Some(uid)) => format!("{} (uid {uid})", actor.name),
+        _ => actor.name.clone(),
+    }
+}
+
+/// Returns the `route` of an act with its `subject` and its `path` in place of the parameters, or after it.
+fn request_of(route: &str, subject: Option<&str>, mut path: Option<&str>) -> String {
+    let is_named = |segment: &str| segment.starts_with('{') && segment != "{*path}";
+    let names = route.split('/').filter(|segment| is_named(segment)).count();
+    let mut words = subject
+        .into_iter()
+        .flat_map(|subject| subject.splitn(names.max(1), ' '));
+    let segments = route.split('/').map(|segment| match segment {
+        "{*path}" => path.take().unwrap_or(segment),
+        _ if is_named(segment) => words.next().or_else(|| path.take()).unwrap_or(segment),
+        _ => segment,
+    });
+    let mut parts = vec![Vec::from_iter(segments).join("/")];
+    parts.extend(words.map(String::from));
+    parts.extend(path.map(|path| format!("/{path}")));
+    parts.join(" ")
+}
+
 /// Returns the cells of `event`. The table makes them printable.
 fn row(event: &JournalEvent) -> [String; 5] {
     let slash = if event.file_kind.as_deref() == Some("directory") {
@@ -135,10 +173,7 @@ fn row(event: &JournalEvent) -> [String; 5] {
     };
     let path = event.path.as_deref().map(place);
     let mut place = match (&event.route, &event.from) {
-        (Some(route), _) => {
-            let words = [Some(route.clone()), event.subject.clone().or(path)];
-            Vec::from_iter(words.into_iter().flatten()).join(" ")
-        }
+        (Some(route), _) => request_of(route, event.subject.as_deref(), event.path.as_deref()),
         (None, Some(from)) => format!("{} -> {}", place(from), path.unwrap_or_default()),
         (None, None) => path.unwrap_or_default(),
     };
@@ -147,6 +182,11 @@ fn row(event: &JournalEvent) -> [String; 5] {
     }
     if let Some(first) = &event.repeated_since {
         place += &format!("  (repeatedly since {})", shown(first));
+    }
+    match event.actor.through.as_deref() {
+        Some("restore") => place += "  (by a restore)",
+        Some("undo") => place += "  (by an undo)",
+        _ => {}
     }
     let what = match event.kind {
         JournalEventKind::Created => "created",
@@ -160,7 +200,7 @@ fn row(event: &JournalEvent) -> [String; 5] {
     };
     [
         shown(&event.time),
-        event.actor.name.clone(),
+        person(&event.actor),
         event.actor.machine.clone().unwrap_or_else(|| "-".to_string()),
         what.to_string(),
         place,
@@ -185,6 +225,28 @@ mod tests {
             "path": "b", "from": "a", "file_kind": "directory",
         });
         assert_eq!(line(event), "T anna - renamed /a/ -> /b/\n");
+    }
+
+    #[test]
+    fn a_shared_mount_shows_the_uid_of_somebody_who_is_no_user() {
+        let event = json!({
+            "cursor": "c", "time": "T", "kind": "removed", "path": "a",
+            "actor": { "name": "nas", "machine": "nas", "uid": 1000 },
+        });
+        assert_eq!(line(event), "T nas (uid 1000) nas removed /a\n");
+    }
+
+    #[test]
+    fn an_act_shows_its_subject_and_its_path() {
+        let joined = request_of("PUT /groups/{name}/members/{user}", Some("office anna"), None);
+        assert_eq!(joined, "PUT /groups/office/members/anna");
+        let shared = request_of("POST /shares/{*path}", Some("1f"), Some("a/b"));
+        assert_eq!(shared, "POST /shares/a/b 1f");
+        assert_eq!(
+            request_of("POST /tokens", Some("1f x"), None),
+            "POST /tokens 1f x"
+        );
+        assert_eq!(request_of("POST /locks", None, Some("a")), "POST /locks /a");
     }
 
     #[test]
