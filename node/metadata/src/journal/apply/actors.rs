@@ -6,6 +6,7 @@
 
 use quorumfs_proto::journal::{Actor, Door, NamedActor, Origin, Person, Principal};
 use quorumfs_proto::session_client::ClientKind;
+use quorumfs_proto::token_role::TokenRole;
 use quorumfs_proto::{SessionId, Sha256, codec};
 
 use crate::apply::writer::RowWriter;
@@ -73,7 +74,11 @@ impl View {
             Principal::Link { issuer, .. } => {
                 let creator = match self.user_of_token(TokenId(issuer)) {
                     Some(user) => Some(user.into()),
-                    None => self.name_of_token(TokenId(issuer))?,
+                    None => self.credential(TokenId(issuer))?.map(|token| match token.role {
+                        // Administrators without a token of their own share this one.
+                        TokenRole::ShareLinks => "administrator".into(),
+                        _ => token.name,
+                    }),
                 };
                 (None, creator, false)
             }
