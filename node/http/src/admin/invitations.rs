@@ -199,7 +199,7 @@ async fn create(
     } else {
         text.encode()
     };
-    let note = ActNote::named(&view.id);
+    let note = ActNote::named(format!("{} {} {}", view.id, view.kind, view.name));
     Ok(Noted(
         note,
         (

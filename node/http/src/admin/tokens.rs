@@ -389,7 +389,7 @@ async fn revoke(
     State(node): State<Arc<Node>>,
     person: Option<Extension<Person>>,
     Path(id): Path<String>,
-) -> Result<StatusCode, ApiError> {
+) -> Result<Noted<StatusCode>, ApiError> {
     let id = TokenId(u64::from_str_radix(&id, 16).map_err(|_| no_token(&id))?);
     if let Some(person) = person {
         let view = confirmed_view(parts(&node)?).await?;
@@ -402,8 +402,13 @@ async fn revoke(
             return Err(no_token(&format!("{:016x}", id.0)));
         }
     }
+    // Afterwards no listing tells whose ID this was.
+    let token = parts(&node)?.context.view().credential(id).ok().flatten();
+    let note = token.map_or(ActNote::AsInUrl, |token| {
+        ActNote::named(format!("{:016x} {}", id.0, token.name))
+    });
     remove(&node, id).await?;
-    Ok(StatusCode::NO_CONTENT)
+    Ok(Noted(note, StatusCode::NO_CONTENT))
 }
 
 fn no_token(id: &str) -> ApiError {

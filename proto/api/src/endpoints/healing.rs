@@ -36,6 +36,7 @@ endpoints! {
     VerifyFile<'a> {
         route: Post "/repair/verify",
         requires: Cluster(Admin),
+        recorded: Never,
         body: &'a VerifyRequest,
         response: FileResult,
         statuses: [
