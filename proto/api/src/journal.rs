@@ -190,6 +190,10 @@ pub enum KeptReason {
     NoSnapshot,
     /// The snapshot lacks an earlier change of somebody else, or of the actor before the requested time.
     SnapshotTooOld,
+    /// The actor's entry may be all that is left of a deleted one that cannot return.
+    Remains,
+    /// An earlier undo, with a later time or of another actor, has brought back another version.
+    OtherVersion,
     /// A mount writes or locks the file, or a WebDAV client has locked it.
     InUse,
     /// The caller may not make the change, or it reaches outside the requested path.

@@ -4,8 +4,8 @@
 //! - No step replaces an inode, except for one that the actor has created. Any other in the way waits under a
 //!   temporary name, which also resolves swaps.
 //! - Directories are placed from the top down, so none is moved into itself.
-//! - Removals come last. What has had the name of an entry that cannot return is not removed, because it may
-//!   be all that is left of that entry.
+//! - Removals come last. What has had the name of an entry that cannot return, apart from the extensions, is
+//!   not removed, because it may be all that is left of that entry.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -56,6 +56,10 @@ pub(super) fn arrange(mut wishes: Vec<Wish>, facts: &Facts) -> (Vec<Step>, Vec<(
     }
     while board.drop_obstructed() {}
     let steps = board.steps();
+    // A path is reported with its first reason, and that of a lost entry says more than that of its remains.
+    board
+        .wishes
+        .sort_by_key(|wish| wish.kept == Some(KeptReason::Remains));
     let kept = board
         .wishes
         .into_iter()
@@ -79,8 +83,15 @@ struct Balance {
     entries: HashMap<InodeNumber, i64>,
     /// The change in the number of each inode's names.
     links: HashMap<InodeNumber, i64>,
-    /// The names of the deleted entries that cannot return.
-    orphaned: HashMap<Slot, KeptReason>,
+    /// The [`stem`] of each deleted entry that cannot return.
+    orphaned: HashSet<(InodeNumber, Vec<u8>)>,
+}
+
+/// Returns what `plan.odt` has in common with `plan.odt.locked` and `plan.enc` in the same directory.
+fn stem(slot: &Slot) -> (InodeNumber, Vec<u8>) {
+    let mut parts = slot.name.as_bytes().split(|byte| *byte == b'.');
+    let first = parts.find(|part| !part.is_empty());
+    (slot.directory, first.unwrap_or_default().to_vec())
 }
 
 impl Board<'_> {
@@ -117,8 +128,8 @@ impl Board<'_> {
                     }
                 }
                 (Some(KeptReason::NameTaken), _) => {}
-                (Some(reason), Some(to)) if wish.is_gone && wish.at.is_none() => {
-                    balance.orphaned.insert(to.clone(), reason);
+                (Some(_), Some(to)) if wish.is_gone && wish.at.is_none() => {
+                    balance.orphaned.insert(stem(to));
                 }
                 _ => {}
             }
@@ -136,40 +147,45 @@ impl Board<'_> {
             (_, Some(directory)) => (!directory.may_change).then_some(KeptReason::NotPermitted),
             (_, None) => Some(KeptReason::NameTaken),
         };
-        let is_vacated = self
-            .leaving
-            .get(to)
-            .is_some_and(|number| self.wishes[*number].kept.is_none());
-        let is_taken = self.facts.occupants.contains_key(to) && !is_vacated;
+        let leaving = self.leaving.get(to).map(|number| &self.wishes[*number]);
+        let leaving = leaving.filter(|leaving| leaving.kept.is_none());
+        let is_taken = self.facts.occupants.contains_key(to) && leaving.is_none();
+        // Replacing a file needs write permission on it.
+        let is_protected = leaving
+            .filter(|leaving| leaving.to.is_none() && leaving.kind == FileKind::File)
+            .and_then(|leaving| self.facts.live.get(&leaving.inode))
+            .is_some_and(|live| !live.may_write);
         let is_circular =
             wish.kind == FileKind::Directory && self.ascend(to.directory).any(|above| above == wish.inode);
         of_directory
             .or(is_taken.then_some(KeptReason::NameTaken))
+            .or(is_protected.then_some(KeptReason::NotPermitted))
             .or(is_circular.then_some(KeptReason::ChangedByOther))
     }
 
     fn obstacle_to_removal(&self, wish: &Wish, balance: &Balance) -> Option<KeptReason> {
-        let orphaned = |wish: &Wish| {
+        let is_successor = |wish: &Wish| {
             wish.former
                 .iter()
-                .find_map(|slot| balance.orphaned.get(slot).copied())
+                .any(|slot| balance.orphaned.contains(&stem(slot)))
         };
-        let of_parent = |directory: InodeNumber| {
-            let parent = &self.wishes[*self.directories.get(&directory)?];
-            orphaned(parent).filter(|_| parent.is_created)
-        };
-        let remains = orphaned(wish).or_else(|| self.ascend(wish.at.as_ref()?.directory).find_map(of_parent));
+        let mut parents = self
+            .ascend(wish.at.as_ref()?.directory)
+            .filter_map(|directory| Some(&self.wishes[*self.directories.get(&directory)?]));
+        if is_successor(wish) || parents.any(|parent| parent.is_created && is_successor(parent)) {
+            return Some(KeptReason::Remains);
+        }
         let now = &self.facts.live.get(&wish.inode)?.state.attributes;
         let after = |count: u64, changes: &HashMap<InodeNumber, i64>| {
             count.saturating_add_signed(changes.get(&wish.inode).copied().unwrap_or(0))
         };
-        remains.or(if wish.kind == FileKind::Directory {
+        if wish.kind == FileKind::Directory {
             (after(now.size, &balance.entries) > 0).then_some(KeptReason::NotEmpty)
         } else {
             // Somebody has removed the names that the file had before, and may rely on this one.
             (!wish.is_created && after(now.links.into(), &balance.links) == 0)
                 .then_some(KeptReason::ChangedByOther)
-        })
+        }
     }
 
     /// Returns `directory` and the ancestors that it will have.

@@ -178,6 +178,11 @@ impl<'a> Case<'a> {
             }
             return;
         };
+        if life.contents.progress == Progress::Copied
+            && let Err(reason) = self.check_copy(live)
+        {
+            plan.keep(path.clone(), reason);
+        }
         let mut parts = Parts::default();
         let judges: [Judge<'a>; 3] = [Self::contents, Self::permissions, Self::attributes];
         for (aspect, judge) in life.aspects().into_iter().zip(judges) {
@@ -194,8 +199,6 @@ impl<'a> Case<'a> {
             });
             match judged {
                 Ok(more) => parts = more,
-                // The snapshot of an earlier undo may be gone.
-                Err(KeptReason::NoSnapshot) if aspect.progress == Progress::Changed => {}
                 Err(reason) => plan.keep(path.clone(), reason),
             }
         }
@@ -211,17 +214,34 @@ impl<'a> Case<'a> {
         }
     }
 
-    fn contents(&self, live: &Live, past: &Past, parts: Parts) -> Result<Parts, KeptReason> {
-        let (now, then, life) = (&live.state.attributes, &past.state.attributes, self.life);
-        // Somebody may have set the time since.
-        let mtime = life
-            .contents
+    /// Fails unless what an earlier undo has brought back is the version that this one would choose. Any
+    /// other may have somebody else's work, so it is not replaced.
+    fn check_copy(&self, live: &Live) -> Result<(), KeptReason> {
+        if self.life.kind != FileKind::File {
+            return Ok(());
+        }
+        let past = self.past_for(&self.life.contents)?;
+        require(self.resembles(live, past), KeptReason::OtherVersion)
+    }
+
+    /// Whether nobody else has set the time since the actor's first change to the contents.
+    fn may_set_time(&self) -> bool {
+        let life = self.life;
+        life.contents
             .first
-            .is_none_or(|first| life.attributes.foreign < first);
+            .is_none_or(|first| life.attributes.foreign < first)
+    }
+
+    /// Whether a file that an undo has written has the earlier contents.
+    fn resembles(&self, live: &Live, past: &Past) -> bool {
+        let (now, then) = (&live.state.attributes, &past.state.attributes);
+        now.size == then.size && (now.mtime == then.mtime || !self.may_set_time())
+    }
+
+    fn contents(&self, live: &Live, past: &Past, parts: Parts) -> Result<Parts, KeptReason> {
+        let (now, then) = (&live.state.attributes, &past.state.attributes);
         let is_same = (now.inode, now.content_version) == (then.inode.in_present(), then.content_version);
-        let is_reverted = life.contents.progress == Progress::Changed
-            && now.size == then.size
-            && (now.mtime == then.mtime || !mtime);
+        let is_reverted = self.life.contents.progress == Progress::Changed && self.resembles(live, past);
         if is_same || is_reverted {
             return Ok(parts);
         }
@@ -229,7 +249,7 @@ impl<'a> Case<'a> {
         require(live.may_write, KeptReason::NotPermitted)?;
         Ok(Parts {
             contents: true,
-            mtime,
+            mtime: self.may_set_time(),
             ..parts
         })
     }

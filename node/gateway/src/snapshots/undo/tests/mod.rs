@@ -145,8 +145,13 @@ fn what_snapshots_or_the_journal_lack_is_kept() {
         ("new n; A new t; A mv t n", "NoSnapshot n"),
         (
             "mkdir n; A rm n; A mkdir n; A new n/a",
-            "NoSnapshot n; NoSnapshot n/a",
+            "NoSnapshot n; Remains n/a",
         ),
+        (
+            "new n.odt; A new n.odt.locked; A rm n.odt; A new note",
+            "remove note; NoSnapshot n.odt; Remains n.odt.locked",
+        ),
+        ("write x; A new x.enc; A rm x", "SnapshotTooOld x; Remains x.enc"),
         ("A write x; A write d/f; gap d", "data+time x; Gap d/f"),
         ("gap d; A rm d/f", "Gap d/f"),
         ("gap d; snap; A rm d/f", "copy d/f"),
@@ -168,6 +173,14 @@ fn repetition_skips_what_is_done() {
         ("A rm d/f; A rm d; U mkdir d; U new d/f", ""),
         ("A mv x t; A mv y x; A mv t y; U mv y aside; U mv x y", "move x"),
         ("U write x; A write x", "SnapshotTooOld x"),
+    ]);
+}
+
+#[test]
+fn earlier_undo_of_fewer_changes_is_not_taken_for_this_one() {
+    check(&[
+        ("write x; snap; A new x; snap; A new x; U new x", "OtherVersion x"),
+        ("new n; A write n; snap; A write n; U write n", "NoSnapshot n"),
     ]);
 }
 
