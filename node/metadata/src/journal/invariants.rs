@@ -2,7 +2,7 @@
 
 use quorumfs_proto::InodeNumber;
 
-use super::segments::segment_keys;
+use super::segments::{bit_of, segment_keys};
 use super::tables::{
     ActorKey, JournalActors, JournalActs, JournalGaps, JournalRows, JournalSegments, JournalStart,
     RecordedDirectory,
@@ -33,8 +33,10 @@ pub(crate) fn check_journal(view: &View) -> Result<(), StorageFault> {
         );
         check_ancestry(index, &row.directories);
         for segment in segment_keys(index, &row) {
-            assert!(
-                view.contains::<JournalSegments>(&segment)?,
+            let entries = view.get::<JournalSegments>(&segment)?.unwrap_or(0);
+            assert_ne!(
+                entries & bit_of(index),
+                0,
                 "entry {index} is not indexed under {segment:?}"
             );
         }

@@ -1,19 +1,36 @@
 //! The index of the journal: the *topics* that each segment of the log has events about.
 //!
-//! A query reads only the segments of the topics that concern it, so a quiet directory costs nothing for its
+//! A query reads only the entries of the topics that concern it, so a quiet directory costs nothing for its
 //! busy neighbors. Most topics are directories, so consecutive commands share their rows. Directories are
 //! indexed both by inode and by their path of then, because either may since have changed.
 //!
-//! Invariant: `journal_segments` has every key that [`segment_keys`] returns for a stored row. It may have
-//! more, which only costs time, as does a collision of digests.
+//! Invariant: `journal_segments` has every key that [`segment_keys`] returns for a stored row, with the bit
+//! of its entry. It may have more, which only costs time, as does a collision of digests.
 
 use std::collections::BTreeSet;
 
 use quorumfs_proto::FileKind;
 use quorumfs_proto::journal::{Change, EventKind, Location};
 
-use super::tables::{EventRow, RecordedDirectory, SEGMENT_ENTRIES};
+use super::tables::{EntryBits, EventRow, RecordedDirectory, SEGMENT_ENTRIES};
 use super::topics::{PERIOD_TICKS, PathDigest, Topic, tick_of};
+
+/// A topic with more entries in a segment counts as having all, so that most commands of a busy directory
+/// write nothing to the index.
+const LISTED_ENTRIES_MAX: u32 = 12;
+
+/// Returns the bit of the entry `index` in its segment.
+pub(super) fn bit_of(index: u64) -> EntryBits {
+    1 << (index % SEGMENT_ENTRIES)
+}
+
+/// Returns `entries` with the entry `index`.
+pub(super) fn with_entry(entries: EntryBits, index: u64) -> EntryBits {
+    match entries.count_ones() < LISTED_ENTRIES_MAX {
+        true => entries | bit_of(index),
+        false => EntryBits::MAX,
+    }
+}
 
 /// Returns the keys of `journal_segments` for the `row` at `index`, in order and without repetitions.
 pub(crate) fn segment_keys(index: u64, row: &EventRow) -> impl Iterator<Item = (Topic, u64)> + use<> {

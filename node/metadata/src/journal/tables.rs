@@ -11,14 +11,18 @@ use crate::tables::{rows, rows_of_meta};
 /// The number of consecutive log indexes that form a segment.
 pub(crate) const SEGMENT_ENTRIES: u64 = 64;
 
+/// A set of the entries of one segment, with a bit for each.
+pub(crate) type EntryBits = u64;
+
 /// A digest of a [`NamedActor`].
 pub(crate) type ActorKey = u64;
 
 rows! {
     /// The events of each log entry, by its index.
     JournalRows(u64, EventRow),
-    /// The segments that have events about a topic. The keys of a row are [`super::segments::segment_keys`].
-    JournalSegments((Topic, u64), ()),
+    /// The entries of a segment that may have events about a topic. The keys of a row are
+    /// [`super::segments::segment_keys`].
+    JournalSegments((Topic, u64), EntryBits),
     /// The actors.
     JournalActors(ActorKey, NamedActor),
     /// The administrative requests, by their log index.

@@ -205,6 +205,20 @@ fn a_quiet_folder_does_not_read_the_rows_of_its_busy_neighbors() {
 }
 
 #[test]
+fn a_quiet_folder_skips_the_commands_of_a_flood_between_its_own() {
+    let node = &mut Node::at_newest_level(1);
+    let [quiet, busy] = ["quiet", "busy"].map(|text| directory(node, ROOT, text));
+    for number in 0..640_i64 {
+        let parent = if number % 16 == 0 { quiet } else { busy };
+        let file = create(parent, &number.to_string(), NewKind::File);
+        run(node, number, by_uid(2), vec![file]);
+    }
+    // The work of one page would not suffice for the rows of the flood.
+    let page = page(&node.view(), &query("quiet"));
+    assert_eq!((page.events.len(), page.is_end), (41, true));
+}
+
+#[test]
 fn a_follower_neither_misses_nor_repeats_events() {
     let node = &mut Node::at_newest_level(1);
     let mut query = query("");

@@ -10,7 +10,7 @@ use super::directories::{Directories, Spot, recorded};
 use crate::apply::transaction::Transaction;
 use crate::apply::writer::RowWriter;
 use crate::fault::StorageFault;
-use crate::journal::segments::segment_keys;
+use crate::journal::segments::{segment_keys, with_entry};
 use crate::journal::tables::{EventRow, JournalRows, JournalSegments};
 use crate::view::View;
 
@@ -123,14 +123,17 @@ impl Draft {
 }
 
 impl RowWriter {
-    fn store_events(&mut self, row: &EventRow) -> Result<(), StorageFault> {
+    /// Stores `row` for the current entry, and indexes it.
+    pub(crate) fn store_events(&mut self, row: &EventRow) -> Result<(), StorageFault> {
         if row.events.is_empty() {
             return Ok(());
         }
         let index = self.index;
         for segment in segment_keys(index, row) {
-            if !self.contains::<JournalSegments>(&segment)? {
-                self.put::<JournalSegments>(&segment, &());
+            let before = self.get::<JournalSegments>(&segment)?.unwrap_or(0);
+            let entries = with_entry(before, index);
+            if entries != before {
+                self.put::<JournalSegments>(&segment, &entries);
             }
         }
         self.put::<JournalRows>(&index, row);

@@ -1,6 +1,6 @@
 //! Chooses the parts of the index that a query must read.
 //!
-//! Invariant: each event that [`Target::matches`] is in a segment of a returned topic. The exception is a
+//! Invariant: each event that [`Target::matches`] is in an entry of a returned topic. The exception is a
 //! file in an earlier directory, if the event that moved or linked it from there is no longer on record.
 
 use std::collections::BTreeSet;
@@ -11,7 +11,8 @@ use quorumfs_proto::{InodeNumber, Timestamp};
 
 use super::target::{Target, is_directory};
 use crate::fault::StorageFault;
-use crate::journal::tables::{JournalRows, JournalSegments, SEGMENT_ENTRIES};
+use crate::journal::segments::bit_of;
+use crate::journal::tables::{EntryBits, JournalRows, JournalSegments, SEGMENT_ENTRIES};
 use crate::journal::topics::{PERIOD_TICKS, PathDigest, Topic, tick_of};
 use crate::store::overlay::KeyRange;
 use crate::tables::Inodes;
@@ -30,7 +31,23 @@ pub(super) fn entries_of(segment: u64) -> Range<u64> {
     start..start.saturating_add(SEGMENT_ENTRIES)
 }
 
+pub(super) fn keys_of(indexes: &Range<u64>) -> KeyRange {
+    KeyRange::ALL.starting_at(&indexes.start).before(&indexes.end)
+}
+
 impl View {
+    /// Returns those of `indexes`, which lie in one segment, that are among `entries` and may have a row.
+    pub(super) fn rows_among(
+        &self,
+        indexes: Range<u64>,
+        entries: EntryBits,
+    ) -> Result<Vec<u64>, StorageFault> {
+        if entries == EntryBits::MAX {
+            return self.collect_keys::<JournalRows>(keys_of(&indexes), usize::MAX);
+        }
+        Ok(indexes.filter(|index| entries & bit_of(*index) != 0).collect())
+    }
+
     /// Returns the topics that can have events of `target`, each with the index before which it can.
     /// `gaps_end` follows the last entry of all gaps.
     pub(super) fn topics_for(
@@ -59,7 +76,7 @@ impl View {
         for name in target.path.iter().take(LEVELS_MAX + 2) {
             (above, path) = (path, path.join(name));
             let naming = KeyRange::prefix(&Topic::NamingAt(path));
-            if let Some(((topic, segment), ())) = self.layers.last::<JournalSegments>(naming)? {
+            if let Some(((topic, segment), _)) = self.layers.last::<JournalSegments>(naming)? {
                 topics.push(topic);
                 named_before = named_before.max(entries_of(segment).end);
             }
@@ -82,17 +99,17 @@ impl View {
         parent: InodeNumber,
     ) -> Result<Option<BTreeSet<InodeNumber>>, StorageFault> {
         let moves = KeyRange::prefix(&Topic::Naming(file));
-        let segments = self.collect_keys::<JournalSegments>(moves, MOVE_SEGMENTS_MAX + 1)?;
+        let segments = self.collect::<JournalSegments>(moves, MOVE_SEGMENTS_MAX + 1)?;
         let record = self.get::<Inodes>(&file)?;
         if segments.len() > MOVE_SEGMENTS_MAX || record.is_some_and(|record| record.attributes.links > 1) {
             return Ok(None);
         }
         let mut directories = BTreeSet::from([parent]);
-        for (_, segment) in segments {
-            let entries = entries_of(segment);
-            let range = KeyRange::ALL.starting_at(&entries.start).before(&entries.end);
-            for row in self.layers.scan::<JournalRows>(range)? {
-                let (_, row) = row?;
+        for ((_, segment), entries) in segments {
+            for index in self.rows_among(entries_of(segment), entries)? {
+                let Some(row) = self.get::<JournalRows>(&index)? else {
+                    continue;
+                };
                 for (_, change) in row
                     .events
                     .iter()
@@ -124,7 +141,7 @@ impl View {
         let mut rest = KeyRange::ALL.starting_at(&topics.start).before(&topics.end);
         let mut first = NEVER;
         for _ in 0..TIMES_MAX {
-            let Some(((topic, segment), ())) = self.layers.first::<JournalSegments>(rest.clone())? else {
+            let Some(((topic, segment), _)) = self.layers.first::<JournalSegments>(rest.clone())? else {
                 return Ok(first);
             };
             first = first.min(entries_of(segment).start);

@@ -5,12 +5,12 @@ use std::ops::Range;
 
 use quorumfs_proto::journal::Order;
 
-use super::sources::entries_of;
+use super::sources::{entries_of, keys_of};
 use crate::fault::StorageFault;
-use crate::journal::tables::{JournalActs, JournalRows, JournalSegments, SEGMENT_ENTRIES};
+use crate::journal::tables::{EntryBits, JournalActs, JournalSegments, SEGMENT_ENTRIES};
 use crate::journal::topics::Topic;
 use crate::store::overlay::KeyRange;
-use crate::tables::Rows;
+use crate::tables::{RowOf, Rows};
 use crate::view::View;
 
 /// Where a search looks.
@@ -20,7 +20,7 @@ pub(super) enum Source {
     Acts,
 }
 
-/// A log entry that has a row.
+/// A log entry that has a row, unless that has been trimmed.
 #[derive(Clone, Copy)]
 pub(super) enum Entry {
     Events(u64),
@@ -49,8 +49,8 @@ pub(super) struct Walk<'a> {
     order: Order,
     /// The log indexes that are searched.
     indexes: Range<u64>,
-    /// The next segment of each source, with the indexes that the source has left.
-    heads: BTreeMap<(u64, Source), Range<u64>>,
+    /// The next segment of each source, with its entries of events there and the indexes that it has left.
+    heads: BTreeMap<(u64, Source), (EntryBits, Range<u64>)>,
 }
 
 impl<'a> Walk<'a> {
@@ -69,21 +69,21 @@ impl<'a> Walk<'a> {
         if indexes.is_empty() {
             return Ok(());
         }
-        let segment = match source {
+        let next = match source {
             Source::Events(topic) => {
                 let range = KeyRange::ALL
                     .starting_at(&(topic, indexes.start / SEGMENT_ENTRIES))
                     .before(&(topic, indexes.end.div_ceil(SEGMENT_ENTRIES)));
                 self.nearest::<JournalSegments>(range)?
-                    .map(|(_, segment)| segment)
+                    .map(|((_, segment), entries)| (segment, entries))
             }
             Source::Acts => {
-                let index = self.nearest::<JournalActs>(keys_of(&indexes))?;
-                index.map(|index| index / SEGMENT_ENTRIES)
+                let act = self.nearest::<JournalActs>(keys_of(&indexes))?;
+                act.map(|(index, _)| (index / SEGMENT_ENTRIES, 0))
             }
         };
-        if let Some(segment) = segment {
-            self.heads.insert((segment, source), indexes);
+        if let Some((segment, entries)) = next {
+            self.heads.insert((segment, source), (entries, indexes));
         }
         Ok(())
     }
@@ -106,15 +106,12 @@ impl<'a> Walk<'a> {
                 .collect_keys::<JournalActs>(keys_of(&indexes), usize::MAX)?;
             entries.extend(acts.into_iter().map(Entry::Act));
         }
-        if due.iter().any(|((_, source), _)| *source != Source::Acts) {
-            let rows = self
-                .view
-                .collect_keys::<JournalRows>(keys_of(&indexes), usize::MAX)?;
-            entries.extend(rows.into_iter().map(Entry::Events));
-        }
+        let listed: EntryBits = due.iter().fold(0, |all, (_, (own, _))| all | *own);
+        let rows = self.view.rows_among(indexes.clone(), listed)?;
+        entries.extend(rows.into_iter().map(Entry::Events));
         entries.sort_unstable_by_key(|entry| entry.index());
         let seeks = due.len() + 1;
-        for ((_, source), left) in due {
+        for ((_, source), (_, left)) in due {
             match self.order {
                 Order::OldestFirst => self.add(source, whole.end..left.end)?,
                 Order::NewestFirst => self.add(source, left.start..whole.start)?,
@@ -138,15 +135,10 @@ impl<'a> Walk<'a> {
         indexes.start.max(self.indexes.start)..indexes.end.min(self.indexes.end)
     }
 
-    fn nearest<R: Rows>(&self, range: KeyRange) -> Result<Option<R::Key>, StorageFault> {
-        let row = match self.order {
-            Order::OldestFirst => self.view.layers.first::<R>(range)?,
-            Order::NewestFirst => self.view.layers.last::<R>(range)?,
-        };
-        Ok(row.map(|(key, _)| key))
+    fn nearest<R: Rows>(&self, range: KeyRange) -> Result<Option<RowOf<R>>, StorageFault> {
+        match self.order {
+            Order::OldestFirst => self.view.layers.first::<R>(range),
+            Order::NewestFirst => self.view.layers.last::<R>(range),
+        }
     }
-}
-
-fn keys_of(indexes: &Range<u64>) -> KeyRange {
-    KeyRange::ALL.starting_at(&indexes.start).before(&indexes.end)
 }

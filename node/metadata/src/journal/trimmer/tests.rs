@@ -154,12 +154,8 @@ impl Journal {
 
     fn record(&mut self, actor: ActorKey, kind: EventKind, paths: &str) -> u64 {
         let row = self.row(actor, kind, paths);
-        let index = self.writer.index;
-        self.writer.put::<JournalRows>(&index, &row);
-        for key in segment_keys(index, &row) {
-            self.writer.put::<JournalSegments>(&key, &());
-        }
-        index
+        self.writer.store_events(&row).unwrap();
+        self.writer.index
     }
 
     fn record_act(&mut self, actor: ActorKey, path: &str) {
@@ -209,7 +205,7 @@ impl Journal {
         }
         let rows = self.all::<JournalRows>();
         let needed = BTreeSet::from_iter(rows.iter().flat_map(|(index, row)| segment_keys(*index, row)));
-        let stored = BTreeSet::from_iter(self.all::<JournalSegments>().into_iter().map(|(key, ())| key));
+        let stored = BTreeSet::from_iter(self.all::<JournalSegments>().into_iter().map(|(key, _)| key));
         assert_eq!(stored, needed);
         commands
     }
