@@ -20,6 +20,8 @@ const READ_BYTES_MAX: u64 = if cfg!(test) { 1 << 10 } else { 256 << 10 };
 pub(super) const WORK_MAX: usize = if cfg!(test) { 32 } else { 512 };
 /// Reading the other rows of a segment takes about as long as writing this many.
 const SEGMENT_WORK: usize = 8;
+/// This many further events of a row count as one row, which bounds the size of a step in the log.
+const EVENTS_PER_ROW: usize = 8;
 /// A row counts once more for each of this many bytes.
 const PAGE_BYTES: u64 = 4096;
 
@@ -117,6 +119,8 @@ fn scan<R: Rows<Key = u64>>(
 #[derive(Default)]
 pub(super) struct Work {
     rows: usize,
+    entries: BTreeSet<u64>,
+    further_events: usize,
     segments: BTreeSet<u64>,
     /// The rows of `journal_segments` that may go.
     listings: BTreeSet<(Topic, u64)>,
@@ -125,6 +129,10 @@ pub(super) struct Work {
 impl Work {
     /// Counts a change of the entry `index`, which is, or resembles, `like`.
     pub(super) fn add(&mut self, index: u64, like: &Entry) {
+        if !self.entries.insert(index) {
+            self.further_events += 1;
+            return;
+        }
         let segment = index / SEGMENT_ENTRIES;
         self.rows += like.actors().len() + (like.bytes / PAGE_BYTES) as usize;
         if let Content::Events(row) = &like.content {
@@ -135,6 +143,7 @@ impl Work {
 
     /// Whether the step should take on no further entry.
     pub(super) fn is_enough(&self) -> bool {
-        self.rows + self.listings.len() + self.segments.len() * SEGMENT_WORK >= step_limit(WORK_MAX, 32)
+        let rows = self.rows + self.further_events / EVENTS_PER_ROW;
+        rows + self.listings.len() + self.segments.len() * SEGMENT_WORK >= step_limit(WORK_MAX, 32)
     }
 }

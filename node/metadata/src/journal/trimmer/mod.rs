@@ -1,5 +1,5 @@
-//! Plans the trimming of the journal for the leader, in this order: purges, expiry, thinning, the cap, and
-//! the actors that nothing names.
+//! Plans the trimming of the journal for the leader, in this order: purges, the cap, expiry, thinning, and
+//! the actors that nothing names. The cap thus holds even while writes come faster than they are thinned.
 //!
 //! The trimmer *counts* the whole journal once, and then only new entries and those that its own steps have
 //! changed. It counts anew when as much has been removed as is left, or a day after it last did, which finds
@@ -168,10 +168,10 @@ impl JournalTrimmer {
             false => TrimPlan::Continue,
         };
         if plan == TrimPlan::Done {
-            plan = self.plan_aging(view, start.index, now_s)?;
+            plan = self.plan_cap(view, &mut count, cap_bytes)?;
         }
         if plan == TrimPlan::Done {
-            plan = self.plan_cap(view, &mut count, cap_bytes)?;
+            plan = self.plan_aging(view, start.index, now_s)?;
         }
         if let TrimPlan::Propose(step) = &plan {
             self.changing = step.entries();

@@ -314,6 +314,19 @@ fn a_flood_loses_its_own_oldest_events_however_many_tokens_it_has() {
 }
 
 #[test]
+fn the_cap_does_not_wait_for_the_end_of_thinning() {
+    let mut journal = Journal::new();
+    for _ in 0..300 {
+        journal.record(ANNA, EventKind::Written, "db/table");
+    }
+    let mut plan = TrimPlan::Continue;
+    while plan == TrimPlan::Continue {
+        plan = journal.trimmer.plan(&journal.writer, 600, 8_000).unwrap();
+    }
+    assert!(matches!(plan, TrimPlan::Propose(TrimStep::Evict(_))), "{plan:?}");
+}
+
+#[test]
 fn within_a_credential_the_largest_user_id_gives_way() {
     let mut journal = Journal::new();
     journal.add_actor(10, 7, None, Some(1000));
