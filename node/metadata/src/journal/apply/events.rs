@@ -158,7 +158,7 @@ impl<'c> Recorder<'c> {
             self.draft.directories.forget(inode);
         }
         let stamp = self.stamp(transaction.writer, record.stamp, kind);
-        if record.stamp == Some(stamp) && !guards_names {
+        if record.stamp == Some(stamp) && (!guards_names || self.draft.ends_with_permissions_of(inode)) {
             return Ok(());
         }
         let subject = Subject {

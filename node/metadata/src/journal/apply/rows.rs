@@ -74,6 +74,14 @@ impl Draft {
         Ok(())
     }
 
+    /// Whether the last event has created `inode`, or changed its permissions. One more such event would tell
+    /// nothing, and a new directory in a team's folder gets its owner and ACLs in further operations.
+    pub(super) fn ends_with_permissions_of(&self, inode: InodeNumber) -> bool {
+        self.events.last().is_some_and(|(_, last)| {
+            last.subject.inode == inode && matches!(last.kind, EventKind::Created | EventKind::Permissions)
+        })
+    }
+
     pub(super) fn store(
         self,
         transaction: &mut Transaction,
