@@ -162,7 +162,7 @@ async fn change(
     Extension(gateway): Extension<Gateway>,
     Path(name): Path<String>,
     body: RequestBody,
-) -> Result<Json<SavedUser>, ApiError> {
+) -> Result<Noted<Json<SavedUser>>, ApiError> {
     let request: UserChange = json_body(body, r#"{"name": "anne"}"#)?;
     let parts = parts(&node)?;
     let _turn = begin_addition().await;
@@ -198,7 +198,12 @@ async fn change(
     }
     let view = confirmed_view(parts).await?;
     let changed = user_view(&view, new_name, rules::user(&view.people(), new_name)?);
-    changed.map(Json).map_err(unreadable)
+    // Earlier entries of the journal keep the old name, and only this act connects the two.
+    let note = match *new_name == name {
+        true => ActNote::AsInUrl,
+        false => ActNote::named(format!("{name} (renamed to {new_name})")),
+    };
+    Ok(Noted(note, Json(changed.map_err(unreadable)?)))
 }
 
 /// Ends the password of the user `name`, and returns the link for choosing the next, which begins with
