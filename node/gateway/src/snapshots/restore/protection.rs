@@ -42,6 +42,12 @@ impl Guards {
         *self == Guards::default()
     }
 
+    /// Returns the size of their values.
+    pub(super) fn bytes(&self) -> usize {
+        let all = [&self.access_acl, &self.default_acl, &self.block];
+        all.into_iter().flatten().map(Bytes::len).sum()
+    }
+
     /// Returns the operations that give them to `inode`.
     pub(super) fn operations(&self, inode: Target) -> Vec<Operation> {
         let block = XattrName::new(PublicAccessBlock::ATTRIBUTE).expect("the constant is a valid name");

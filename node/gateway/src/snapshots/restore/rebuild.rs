@@ -42,6 +42,8 @@ use crate::files::pairs::{Pair, Pairs, is_hard_linked, is_unchanged};
 
 /// The maximum number of operations that one entry adds to a command.
 const ENTRY_OPERATIONS: usize = 3;
+/// The size of guards at which they are sent.
+const GUARD_BYTES_MAX: usize = 64 << 10;
 /// How long a command is repeated after ENOSPC. The reserve recovers when the nodes flush their metadata and
 /// purge their logs.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
@@ -316,12 +318,22 @@ impl Rebuild {
             .await?;
         }
         let (outcome, made) = self.commands.apply_detached(operations).await?;
+        // Each file in a team folder has an ACL, so the guards share commands.
+        let (mut guards, mut bytes) = (Vec::new(), 0);
         for (number, (entry, made)) in files.into_iter().zip(made).enumerate() {
             self.finish_copy(&entry.wanted, &outcome, number * ENTRY_OPERATIONS)
                 .await?;
-            self.set_guards(&entry.guards, made.inode).await?;
+            guards.extend(entry.guards.operations(Target::Inode(made.inode)));
+            bytes += entry.guards.bytes();
             entry.inode = Some(made.inode);
             batch.detached.push(made);
+            if bytes >= GUARD_BYTES_MAX {
+                self.apply(std::mem::take(&mut guards)).await?;
+                bytes = 0;
+            }
+        }
+        if !guards.is_empty() {
+            self.apply(guards).await?;
         }
         Ok(())
     }
