@@ -194,6 +194,8 @@ pub enum KeptReason {
     Remains,
     /// An earlier undo, with a later time or of another actor, has brought back another version.
     OtherVersion,
+    /// The actor has made the change by undoing somebody else's.
+    ByUndo,
     /// A mount writes or locks the file, or a WebDAV client has locked it.
     InUse,
     /// The caller may not make the change, or it reaches outside the requested path.

@@ -149,4 +149,17 @@ fn undo_keeps_and_names_what_a_colleague_changed_afterwards() {
         assert_eq!(node.get("/download/office/calm").text(), calm);
         assert_eq!(node.get("/download/office/contested").text(), "rewritten");
     }
+
+    let since = Timestamp::now();
+    ben.ask(node, "PUT", "/upload/office/new", "text").expect(&stored);
+    let request = serde_json::json!({"by": "ben", "since": since.to_string()});
+    anna.ask(node, "POST", "/undo/office", &request.to_string())
+        .expect(&[200]);
+    let said = run(&format!(
+        "quorumfs restore office --by anna --since {since} || echo exit $?"
+    ));
+    assert!(
+        said.ends_with("exit 1\n") && said.contains("office/new"),
+        "{said}"
+    );
 }

@@ -10,7 +10,7 @@ use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::journal::{ActorView, UndoAction, UndoChange, UndoRequest, Undone};
 use quorumfs_api_client::{NoResponse, Node, has_error_code, present};
 use quorumfs_local::exit_codes::attention_if;
-use quorumfs_local::local_time::parse;
+use quorumfs_local::local_time::{parse, shown};
 use quorumfs_local::output::{option, printable, say};
 
 use super::restore::{RestoreArgs, entries, locks};
@@ -47,7 +47,9 @@ pub fn run(node: &Node, options: &RestoreArgs, by: &str, json: bool) -> anyhow::
         }
     })?;
     let kept_total = reply.decode()?.kept_total;
-    present(&reply, json, |done| say!("{}", describe(&done)))?;
+    // A time of day may mean yesterday, so the output says how it was understood.
+    let since = shown(&body.since);
+    present(&reply, json, |done| say!("{}", describe(&done, by, &since)))?;
     Ok(attention_if(kept_total > 0))
 }
 
@@ -77,9 +79,13 @@ fn describe_change(change: &UndoChange) -> String {
     )
 }
 
-fn describe(done: &Undone) -> String {
-    let actors = done.actors.iter().map(describe_actor).unique().join(", ");
-    let subject = format!("changes by {actors} in /{}", printable(&done.path));
+fn describe(done: &Undone, by: &str, since: &str) -> String {
+    let actors = if done.actors.is_empty() {
+        printable(by)
+    } else {
+        done.actors.iter().map(describe_actor).unique().join(", ")
+    };
+    let subject = format!("changes by {actors} in /{} since {since}", printable(&done.path));
     let counts = format!(
         "{} reverted, {} brought back, {} moved back, {} removed",
         done.reverted, done.brought_back, done.moved_back, done.removed
@@ -138,9 +144,9 @@ mod tests {
             "kept": [{"path": "docs/\u{1b}b", "reason": "in_use", "explanation": "it is locked"}],
             "kept_total": 3, "replaced_in": null,
         });
-        let text = describe(&serde_json::from_value(done).unwrap());
+        let text = describe(&serde_json::from_value(done).unwrap(), "laptop", "14:00");
         assert!(
-            text.starts_with("Would undo the changes by anna on laptop in /docs: 0 reverted"),
+            text.starts_with("Would undo the changes by anna on laptop in /docs since 14:00: 0 reverted"),
             "{text}"
         );
         assert!(

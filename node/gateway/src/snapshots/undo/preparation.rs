@@ -108,6 +108,15 @@ impl Prepared {
                 .extend(in_use.into_iter().map(|inode| (inode, KeptReason::InUse)));
             plan = Plan::of(&history, &facts);
         }
+        for record in &own.undone {
+            // An undo of the actor's own changes concerns only inodes that the plan has judged.
+            if !history
+                .lives
+                .contains_key(&history.original(record.subject.inode))
+            {
+                plan.keep(record.to.path().unwrap_or_default(), KeptReason::ByUndo);
+            }
+        }
         for path in own.incomplete {
             plan.keep(path, KeptReason::Gap);
         }
@@ -139,7 +148,7 @@ impl Prepared {
 /// Fails unless the name selects one actor that has made changes. Returns the beginning of the journal.
 fn require_changes(selection: &Selection, own: &Own) -> Result<Moment, ApiError> {
     let start = own.complete_after.ok_or_else(no_journal)?;
-    if own.actors.is_empty() && own.incomplete.is_empty() {
+    if own.actors.is_empty() && own.undone.is_empty() && own.incomplete.is_empty() {
         let path = display_names(&selection.path);
         return Err(ErrorCode::NotFound
             .because(format!(

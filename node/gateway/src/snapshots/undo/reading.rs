@@ -124,6 +124,8 @@ fn directories_of(page: &JournalPage, directory: u32) -> Vec<InodeNumber> {
 #[derive(Default)]
 pub(super) struct Own {
     pub(super) records: Vec<Record>,
+    /// What it has changed by undos, which no undo reverts.
+    pub(super) undone: Vec<Record>,
     pub(super) actors: BTreeSet<NamedActor>,
     /// The directories in which some of its events are missing.
     pub(super) incomplete: BTreeSet<Vec<Name>>,
@@ -176,11 +178,18 @@ impl<'a> Reader<'a> {
                     if record.role == Role::Actor {
                         own.actors.extend(actor_of(&page, event.change.actor).cloned());
                         own.records.push(record);
+                    } else if record.role == Role::Undo
+                        && record.to.is_inside
+                        && event.time >= self.selection.since
+                        && actor_of(&page, event.change.actor)
+                            .is_some_and(|named| named.is_called(&self.selection.name))
+                    {
+                        own.undone.push(record);
                     }
                 }
             }
             self.note_own_gaps(&page, &mut own).await?;
-            make_room(self.memory, own.records.len())?;
+            make_room(self.memory, own.records.len() + own.undone.len())?;
             own.complete_after = page.complete_after;
             if page.is_end {
                 return Ok(own);

@@ -96,6 +96,7 @@ fn explain(reason: KeptReason) -> &'static str {
         KeptReason::SnapshotTooOld => "the last snapshot lacks an earlier change; see `quorumfs history`",
         KeptReason::Remains => "it may be all that is left of a deleted entry that cannot return",
         KeptReason::OtherVersion => "an earlier undo brought back another version; see `quorumfs history`",
+        KeptReason::ByUndo => "it was changed by undoing somebody else's change; see `quorumfs history`",
         KeptReason::InUse => "it is locked or open for writing; close it, and repeat the command",
         KeptReason::NotPermitted => "you may not make the change, or it reaches outside the specified path",
         KeptReason::Failed | KeptReason::Unknown => {
