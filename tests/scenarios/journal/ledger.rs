@@ -158,6 +158,12 @@ impl Ledger {
         pages
     }
 
+    /// Whether the journal has an event or a gap of the actors called `by` from `since` on.
+    pub fn has_entry_since(&self, cast: &Cast, by: &str, since: Timestamp) -> bool {
+        let pages = self.read(cast, None, 1, "", &format!("&by={by}&since={since}"));
+        !pages.events.is_empty() || !pages.gaps.is_empty()
+    }
+
     fn assert_has_cause(&self, gap: &Value) {
         let is_flooder =
             self.was_flooded && ACTORS[NAS].has_credential(&gap["actor"]) && gap["cause"] == "cap";

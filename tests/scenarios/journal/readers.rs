@@ -14,6 +14,13 @@ pub struct Name {
     pub place: Place,
     /// Whether each of the [`USERS`] could list it at that time.
     was_listable: [bool; 3],
+    /// The result of [`revisions`] at that time.
+    revisions: u32,
+}
+
+/// Returns how often the directories above `place` have been renamed, or given a mode.
+fn revisions(tree: &Tree, place: &Place) -> u32 {
+    place.directories.iter().map(|id| tree.nodes[*id].revisions).sum()
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +43,7 @@ impl Members {
     pub fn name(&self, tree: &Tree, place: &Place) -> Name {
         Name {
             place: place.clone(),
+            revisions: revisions(tree, place),
             was_listable: std::array::from_fn(|user| self.can_list(user, tree, place)),
         }
     }
@@ -122,6 +130,16 @@ impl Review<'_> {
         }
     }
 
+    /// Whether `user` must see `name`. The cluster need not remember how a deleted directory ended, so it may
+    /// hide the names in one that was changed first, or whose changes may lie in a gap.
+    fn is_owed(&self, user: usize, name: &Name) -> bool {
+        let has_deleted = (name.place.directories.iter()).any(|id| !self.tree.has_name(*id));
+        let is_doubtful = name.revisions != revisions(self.tree, &name.place)
+            || self.ledger.was_flooded
+            || self.ledger.was_full;
+        self.members.sight(user, self.tree, name) == Sight::Always && !(has_deleted && is_doubtful)
+    }
+
     fn check_folder(&self, user: usize, folder: &str) {
         let who = USERS[user].name;
         let pages = self
@@ -146,12 +164,7 @@ impl Review<'_> {
                 .events
                 .iter()
                 .find(|shown| shown["cursor"] == event["cursor"]);
-            let due = Vec::from_iter(
-                record
-                    .names
-                    .iter()
-                    .filter(|name| self.members.sight(user, self.tree, name) == Sight::Always),
-            );
+            let due = Vec::from_iter(record.names.iter().filter(|name| self.is_owed(user, name)));
             let is_due = !record.may_be_purged && due.iter().any(|name| is_within(&name.place.path, folder));
             let is_shown = shown.is_some_and(|shown| due.iter().all(|name| shows(shown, &name.place.path)));
             assert!(

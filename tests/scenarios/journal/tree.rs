@@ -67,6 +67,8 @@ pub struct Node {
     pub inode: Option<u64>,
     pub uid: u32,
     pub gid: u32,
+    /// How often it has been renamed, or given a mode.
+    pub revisions: u32,
 }
 
 /// A path, with the directories below the root that led to it.
@@ -240,6 +242,7 @@ impl Tree {
         };
         effect.footprint.changes.insert(Part::Node(subject));
         let node = &mut self.nodes[subject];
+        node.revisions += u32::from(matches!(edit, Edit::Chmod(..) | Edit::Rename(..)));
         match edit {
             Edit::Put(_, size) | Edit::Write(_, size) => {
                 node.size = Some(*size);

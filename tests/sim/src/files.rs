@@ -34,13 +34,6 @@ use crate::judge::{self, Subject};
 use crate::processes::{self, restartable};
 use crate::risk::{Risk, next_sequence};
 
-const NEW_FILE: NewFile = NewFile {
-    mode: 0o644,
-    umask: 0,
-    uid: 0,
-    gid: 0,
-};
-
 pub type Outcome<T = ()> = Result<T, FsError>;
 type Mounted = Filesystem;
 
@@ -350,12 +343,24 @@ impl Mount {
             .collect()
     }
 
+    /// Returns what a new file gets. It belongs to root, unless the token has a fixed owner.
+    fn new_file(&self) -> NewFile {
+        let owner = self.client.scope().and_then(|scope| scope.owner);
+        NewFile {
+            mode: 0o644,
+            umask: 0,
+            uid: owner.map_or(0, |owner| owner.uid),
+            gid: owner.map_or(0, |owner| owner.gid),
+        }
+    }
+
     pub async fn mkdir(&self, path: &str) -> Outcome {
+        let NewFile { uid, gid, .. } = self.new_file();
         let new = NewInode {
             kind: NewKind::Directory,
             mode: 0o755,
-            uid: 0,
-            gid: 0,
+            uid,
+            gid,
         };
         let entry = history::begin(self.risk, Act::Create, path);
         let making = self.at("mkdir", path, async |parent, name| {
@@ -503,7 +508,7 @@ impl Mount {
                     self.require_free(parent, name).await?;
                     return Ok(self
                         .fs
-                        .create_for(0, parent, name, NEW_FILE, flags)
+                        .create_for(0, parent, name, self.new_file(), flags)
                         .await?
                         .1
                         .handle);

@@ -25,6 +25,12 @@ impl Story<'_> {
         // The cluster learns a little later that the mounts have closed their files.
         sleep(Duration::from_secs(2));
         let before = self.cast.listing(1);
+        if !self.ledger.has_entry_since(&self.cast, self.by, self.since) {
+            let request = json!({"by": self.by, "since": self.since.to_string()});
+            let reply = self.cast.cluster.http(1).post("/undo/", request.to_string());
+            eprintln!("the undo has nothing to revert: {}", reply.expect(&[404]).text());
+            return;
+        }
         let predicted = self.request_undo(true);
         let is_unchanged =
             self.cast.listing(2) == before && self.ledger.news(&self.cast, 3).events.is_empty();
