@@ -200,7 +200,7 @@ impl Life {
         };
         match record.role {
             _ if is_back => {}
-            Role::Actor => self.threads.push(Thread {
+            Role::Actor => self.add_thread(Thread {
                 at: to.cloned(),
                 last: index,
                 is_condemned: record.extent == Extent::InTree && to.is_none(),
@@ -212,6 +212,23 @@ impl Life {
                 ..before
             }),
             Role::Undo | Role::Other => self.overtaken.push(before),
+        }
+    }
+
+    /// Adds `thread`. If it ends where another one began, the inode has kept that name, and the two become one.
+    fn add_thread(&mut self, mut thread: Thread) {
+        let is_same = |one: &Option<Spot>, other: &Option<Spot>| match (one, other) {
+            (Some(one), Some(other)) => one.is_same(other),
+            _ => one.is_none() && other.is_none(),
+        };
+        let continues = |other: &Thread| thread.at.is_some() && is_same(&other.origin, &thread.at);
+        if let Some(position) = self.threads.iter().position(continues) {
+            let other = self.threads.remove(position);
+            thread.first = thread.first.min(other.first);
+            (thread.at, thread.is_condemned) = (other.at, other.is_condemned);
+        }
+        if !is_same(&thread.origin, &thread.at) {
+            self.threads.push(thread);
         }
     }
 
