@@ -2,10 +2,11 @@
 
 use proptest::prelude::*;
 use quorumfs_proto::command::NewKind;
+use quorumfs_proto::journal::RETENTION_S;
 use quorumfs_proto::{InodeNumber, SymlinkTarget};
 
 use super::support::*;
-use crate::MetadataStore;
+use crate::{JournalTrimmer, LogBody, MetadataStore, TrimPlan};
 
 fn flush(node: &Node) {
     node.store.freeze();
@@ -16,6 +17,19 @@ fn add(node: &mut Node, number: usize, target_bytes: usize) -> bool {
     let kind = NewKind::Symlink(SymlinkTarget::new(vec![b'x'; target_bytes]).unwrap());
     let created = node.operate(create(InodeNumber::ROOT, &number.to_string(), kind));
     created.is_ok()
+}
+
+/// Removes the events of the journal, as a month would.
+fn expire_journal(node: &mut Node) {
+    let mut trimmer = JournalTrimmer::default();
+    let later_s = node.view().last_stamp().seconds + 2 * RETENTION_S;
+    loop {
+        match trimmer.plan(&node.view(), later_s, u64::MAX).unwrap() {
+            TrimPlan::Done => return,
+            TrimPlan::Continue => {}
+            TrimPlan::Propose(step) => _ = node.apply(LogBody::TrimJournal(step)),
+        }
+    }
 }
 
 /// Opens the database as a node would find it after `kill -9`.
@@ -39,6 +53,7 @@ fn deleted_rows_give_their_space_back() {
         node.unlink_for_all(&number.to_string());
     }
     node.reclaim(10_000);
+    expire_journal(&mut node);
     flush(&node);
     let large_bytes = node.store.file_bytes().unwrap();
     assert!(node.store.shrunk_bytes().unwrap().unwrap() < large_bytes / 10);
