@@ -82,7 +82,10 @@ pub(super) struct Life {
     pub(super) kind: FileKind,
     /// The place of the actor's first event.
     pub(super) spot: Option<Spot>,
+    /// Whether the actor has created it, and nobody else has written it.
     pub(super) is_created: bool,
+    /// Whether the actor has created it, and somebody else has written it.
+    pub(super) is_adopted: bool,
     pub(super) contents: Aspect,
     pub(super) permissions: Aspect,
     pub(super) attributes: Aspect,
@@ -109,6 +112,7 @@ impl Life {
             kind,
             spot: None,
             is_created: false,
+            is_adopted: false,
             contents: Aspect::default(),
             permissions: Aspect::default(),
             attributes: Aspect::default(),
@@ -159,6 +163,9 @@ impl Life {
         // An undo before the actor's first change has reverted something else.
         let is_foreign = record.role == Role::Undo && self.first_loss().is_none();
         let role = if is_foreign { Role::Other } else { record.role };
+        if self.is_created && record.role == Role::Other && record.kind == EventKind::Written {
+            self.adopt();
+        }
         match record.kind {
             EventKind::Written => self.contents.note(record, role),
             EventKind::Permissions => self.permissions.note(record, role),
@@ -166,6 +173,16 @@ impl Life {
             EventKind::Created => self.is_created |= role == Role::Actor,
             EventKind::Linked => self.was_linked = true,
             EventKind::Renamed | EventKind::Removed => {}
+        }
+    }
+
+    /// Makes the actor's file that of its new writer. The actor's changes so far stay, and later ones are
+    /// reverted as in any other file, so that a deletion does not take that work with it.
+    fn adopt(&mut self) {
+        (self.is_created, self.is_adopted) = (false, true);
+        self.overtaken.append(&mut self.threads);
+        for aspect in [&mut self.contents, &mut self.permissions, &mut self.attributes] {
+            aspect.first = None;
         }
     }
 

@@ -31,7 +31,7 @@ impl Plan {
         let mut wishes = Vec::new();
         for (inode, life) in &history.lives {
             let case = Case::new(*inode, life, facts);
-            if life.is_created && case.live.is_none() {
+            if (life.is_created || (life.is_adopted && life.threads.is_empty())) && case.live.is_none() {
                 continue;
             }
             for thread in &life.overtaken {

@@ -82,6 +82,19 @@ fn each_way_to_encrypt_is_reverted() {
 }
 
 #[test]
+fn work_in_a_file_of_the_actor_is_not_lost() {
+    check(&[
+        ("A new t; write t; snap; A rm t", "copy t; ChangedByOther t"),
+        (
+            "A new t; write t; snap; A write t",
+            "data+time t; ChangedByOther t",
+        ),
+        ("A new t; write t; A rm t", "ChangedByOther t"),
+        ("A new t; write t; rm t", ""),
+    ]);
+}
+
+#[test]
 fn renames_are_reversed_in_an_order_that_works() {
     check(&[
         ("A mv x a; A mv a b", "move x"),
