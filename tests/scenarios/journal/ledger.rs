@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::calls::Dice;
 use super::cast::{ACTORS, Cast, NAS, SELECTORS, User, list, text};
 use super::readers::{Members, Name};
-use super::tree::{Change, Edit, Id, Tree, folder_of};
+use super::tree::{Change, Edit, Id, Place, Tree, folder_of};
 
 /// The age from which writes may be thinned, less the rounding to seconds.
 pub const THINNING_S: i64 = 599;
@@ -43,6 +43,8 @@ struct Expected<'a> {
     subject: Id,
     kinds: &'static [&'static str],
     is_required: bool,
+    /// The paths that the entry may have.
+    places: Vec<&'a Place>,
 }
 
 #[derive(Default)]
@@ -176,6 +178,16 @@ impl Ledger {
     /// Checks the `news` that one call has caused with its `changes`, which have led to `tree`.
     pub fn enter(&mut self, news: &Pages, changes: &[Change], tree: &Tree, members: &Members) {
         let mut open = Vec::from_iter(changes.iter().flat_map(expected_of));
+        // A mount may commit a file's data after its rename, in the same command.
+        for expected in open.iter_mut().filter(|expected| expected.kinds == ["written"]) {
+            let own = changes
+                .iter()
+                .filter(|change| change.effect.subject == expected.subject);
+            let renames = own.filter(|change| matches!(change.edit, Edit::Rename(..)));
+            expected
+                .places
+                .extend(renames.flat_map(|change| &change.effect.places));
+        }
         for event in &news.events {
             let position = open.iter().position(|expected| expected.fits(event, tree));
             let Some(position) = position else {
@@ -184,8 +196,13 @@ impl Ledger {
                     lines(&news.events)
                 );
             };
-            let Expected { change, subject, .. } = open.remove(position);
-            let places = change.effect.places.iter().chain(&change.effect.from);
+            let Expected {
+                change,
+                subject,
+                places,
+                ..
+            } = open.remove(position);
+            let places = places.into_iter().chain(&change.effect.from);
             let mut names = Vec::from_iter(places.map(|place| members.name(tree, place)));
             names.retain(|name| shows(event, &name.place.path));
             self.records.push(Record {
@@ -384,6 +401,7 @@ fn expected_of(change: &Change) -> Vec<Expected<'_>> {
         subject: effect.subject,
         kinds,
         is_required: true,
+        places: Vec::from_iter(&effect.places),
     };
     let optional = |kinds: &'static [&'static str]| Expected {
         is_required: false,
@@ -425,7 +443,7 @@ impl Expected<'_> {
         let replaces = self.is_required && effect.replaced.is_some();
         let is_move_over_http = from.is_some() && actor.mount.is_none();
         self.kinds.contains(&kind)
-            && effect
+            && self
                 .places
                 .iter()
                 .any(|place| path_in(event, "path") == Some(place.path.as_str()))
