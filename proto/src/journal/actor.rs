@@ -100,8 +100,10 @@ impl Attribution {
 /// The user of the cluster who has made a change.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Person {
-    /// The user's name.
+    /// The user's name. A row has that of its time, and a page the present one while the account exists.
     pub name: String,
+    /// The ID of the user's account, which outlasts a change of name. `None` if the user had been removed.
+    pub account: Option<u64>,
     /// Whether the credential is the user's own. Otherwise a mount has stated the user's ID.
     pub is_verified: bool,
 }

@@ -8,14 +8,16 @@ use quorumfs_proto::journal::{
     Act, Actor, ActorName, Attribution, Change, Door, EventKind, JournalPage, JournalQuery, Location, Order,
     Origin, PAGE_EVENTS_MAX, Position, Principal,
 };
+use quorumfs_proto::scope::Owner;
 use quorumfs_proto::{Command, FileKind, InodeNumber, Name, Operation, Query, Reply, SessionId, Timestamp};
 
+use super::people::{edit, user_at};
 use super::quotas::{directory, link, rename};
 use super::support::{Node, at, create, name, set};
 use crate::apply::writer::RowWriter;
 use crate::journal::tables::{EventRow, JournalRows, SEGMENT_ENTRIES};
 use crate::store::overlay::{KeyRange, visited};
-use crate::{LogBody, View};
+use crate::{LogBody, TokenId, View};
 
 const ROOT: InodeNumber = InodeNumber::ROOT;
 
@@ -166,6 +168,43 @@ fn a_file_keeps_its_history_through_other_folders() {
     apart(node, rename((two, "b"), (ROOT, "c")));
     let expected = ["Created one/a", "Renamed two/b", "Permissions two/b", "Renamed c"];
     assert_eq!(lines(&node.view(), &query("c")), expected);
+}
+
+#[test]
+fn a_renamed_user_keeps_the_earlier_events() {
+    let node = &mut Node::at_newest_level(1);
+    let [home, _] = ["home", "other"].map(|text| directory(node, ROOT, text));
+    let user = |node: &Node, id: u32, folder: &str| {
+        user_at(
+            &node.view(),
+            Owner { uid: id, gid: id },
+            TokenId(id.into()),
+            folder,
+        )
+    };
+    let (first, second) = (user(node, 7, "home"), user(node, 8, "other"));
+    edit(node, |draft| draft.set_user("old", Some(first.clone())));
+    let mut with_token = by_uid(0);
+    with_token.actor.principal = Principal::Token(7);
+    run(node, 1, with_token, vec![create(home, "a", NewKind::File)]);
+    run(node, 2, by_uid(7), vec![create(home, "b", NewKind::File)]);
+    let counts = |node: &Node| {
+        ["old", "new"].map(|text| {
+            let mut query = query("");
+            query.actor = Some(ActorName::User(text.into()));
+            let page = page(&node.view(), &query);
+            assert!(page.actors.iter().all(|named| named.name() == text));
+            page.events.len()
+        })
+    };
+    edit(node, |draft| {
+        draft.set_user("old", None);
+        draft.set_user("new", Some(first));
+    });
+    edit(node, |draft| draft.set_user("old", Some(second)));
+    assert_eq!(counts(node), [0, 2]);
+    edit(node, |draft| draft.set_user("new", None));
+    assert_eq!(counts(node), [2, 0]);
 }
 
 #[test]

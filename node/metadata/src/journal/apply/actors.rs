@@ -85,10 +85,7 @@ impl View {
             Principal::Nobody | Principal::Certificate(_) | Principal::AdminToken(_) => (None, None, true),
             Principal::Cluster => (None, None, false),
         };
-        let person = user.map(|name| Person {
-            name: name.into(),
-            is_verified: true,
-        });
+        let person = user.map(|name| self.person_called(name, true));
         Ok(Sender {
             serves_anybody: serves_anybody && actor.door == Door::Mount,
             named: NamedActor {
@@ -98,6 +95,28 @@ impl View {
                 credential_name,
             },
         })
+    }
+
+    fn person_called(&self, name: &str, is_verified: bool) -> Person {
+        Person {
+            name: name.into(),
+            account: self.summary.people.users.get(name).map(|user| user.account.0),
+            is_verified,
+        }
+    }
+
+    /// Gives the user in `named` today's name, unless that user has been removed.
+    pub(crate) fn update_names(&self, named: &mut NamedActor) {
+        if let Some(person) = &mut named.person
+            && let Some(name) = person.account.and_then(|id| self.user_of_token(TokenId(id)))
+        {
+            person.name = name.into();
+        }
+        if let Principal::Link { issuer, .. } = named.actor.principal
+            && let Some(creator) = self.user_of_token(TokenId(issuer))
+        {
+            named.credential_name = Some(creator.into());
+        }
     }
 
     fn user_of_token(&self, token: TokenId) -> Option<&str> {
@@ -129,11 +148,14 @@ impl RowWriter {
         // Root is the same on every machine, and is nobody in particular.
         if let Some(uid) = uid.filter(|uid| sender.serves_anybody && *uid != 0) {
             let people = &self.summary.people;
-            let former = || people.former_users.get(&uid).map(String::as_str);
-            named.person = people.user_with(uid).or_else(former).map(|name| Person {
-                name: name.into(),
-                is_verified: false,
-            });
+            named.person = match people.user_with(uid) {
+                Some(name) => Some(self.person_called(name, false)),
+                None => people.former_users.get(&uid).map(|name| Person {
+                    name: name.clone(),
+                    account: None,
+                    is_verified: false,
+                }),
+            };
         }
         let Sha256([a, b, c, d, e, f, g, h, ..]) = Sha256::of(&codec::encode(&named));
         let mut key = ActorKey::from_be_bytes([a, b, c, d, e, f, g, h]);

@@ -231,7 +231,10 @@ impl<'a> PageBuilder<'a> {
 
 pub(super) fn named_actor(view: &View, key: ActorKey) -> Result<NamedActor, StorageFault> {
     let named = view.get::<JournalActors>(&key)?;
-    named.ok_or_else(|| StorageFault::inconsistent(format!("the journal lacks the actor {key:016x}")))
+    let mut named =
+        named.ok_or_else(|| StorageFault::inconsistent(format!("the journal lacks the actor {key:016x}")))?;
+    view.update_names(&mut named);
+    Ok(named)
 }
 
 /// Whether the page's `listed` directory is a row's `recorded` one, below the page's `parent`.

@@ -111,6 +111,7 @@ impl Journal {
             uid,
             person: person.map(|name| Person {
                 name: name.into(),
+                account: None,
                 is_verified: true,
             }),
             credential_name: Some(format!("token {token}")),
