@@ -199,6 +199,9 @@ pub struct JournalQuery {
     pub actor: Option<ActorName>,
     /// Whether to list acts too: all of them for the root, and otherwise those at or below the path.
     pub with_acts: bool,
+    /// Whether to list a change to a file that is recorded under a hard link elsewhere, if the file has a name
+    /// at or below the path today. It is listed under that name. Such a search reads all events of the period.
+    pub with_hard_links: bool,
     /// Maximum number of events and acts; at most [`PAGE_EVENTS_MAX`].
     pub events_max: u32,
 }
@@ -208,6 +211,8 @@ pub struct JournalQuery {
 pub struct JournalPage {
     /// The events, in the requested order.
     pub events: Vec<Event>,
+    /// The events that are listed under a present name; see [`JournalQuery::with_hard_links`].
+    pub relocated: Vec<Position>,
     /// The acts, in the requested order.
     pub acts: Vec<ActEvent>,
     /// The gaps that overlap the searched period, and whose directory is above, at or below the path.

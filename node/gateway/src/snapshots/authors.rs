@@ -169,6 +169,7 @@ fn backwards(
         kinds,
         actor: None,
         with_acts: false,
+        with_hard_links: false,
         events_max,
     }
 }

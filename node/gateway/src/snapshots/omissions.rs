@@ -105,6 +105,7 @@ async fn is_in_journal(access: &Access, path: &[Name]) -> Result<bool, ApiError>
             kinds: Vec::new(),
             actor: None,
             with_acts: true,
+            with_hard_links: false,
             events_max: PAGE_EVENTS_MAX,
         };
         let page = access.journal_page(query).await?;

@@ -256,3 +256,37 @@ async fn deleted_entries_are_found_at_any_depth_with_their_removers() {
     let kept = rest.get("/versions/top/a/b/kept").await.json();
     assert!(kept["versions"][0]["by"]["name"].is_string(), "{kept}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_finds_a_change_under_a_hard_link_outside_its_path() {
+    let rest = Rest::start().await;
+    let (team, user) = rest.make_team().await;
+    let file = rest.make(InodeNumber::ROOT, "secret", NewKind::File).await;
+    let link = Operation::Link {
+        inode: Target::Inode(file),
+        parent: Target::Inode(team),
+        name: Name::new(b"shared".to_vec()).unwrap(),
+        existing: IfExists::Refuse,
+    };
+    rest.client.mutate(Command::single(link), &[]).await.unwrap();
+    let json = ("content-type", "application/json");
+    let reply = rest.ask("POST", "/snapshots", &[json], r#"{"name":"one"}"#).await;
+    assert_eq!(reply.status, 201, "{reply:?}");
+    rest.change_mode(file, 0o600).await;
+    let page = rest.get("/journal/secret?order=newest&limit=1").await.json();
+    assert_eq!(of_files(&page), ["permissions secret"]);
+    let event = &page["events"][0];
+    let body = json!({"by": event["actor"]["name"], "since": event["time"]}).to_string();
+
+    let request = Request::post("/undo/team")
+        .header(json.0, json.1)
+        .extension(user)
+        .extension(Unprivileged);
+    let reply = read(rest.send(request.body(Body::from(body.clone())).unwrap()).await).await;
+    assert_eq!(reply.json()["kept"][0]["path"], "team/shared", "{reply:?}");
+    assert!(!reply.json().to_string().contains("secret"), "{reply:?}");
+
+    let reply = rest.ask("POST", "/undo/team", &[json], body).await;
+    assert_eq!(reply.json()["reverted"], 1, "{reply:?}");
+    assert_eq!(reply.json()["changes"][0]["path"], "team/shared");
+}

@@ -34,6 +34,7 @@ fn query(text: &str) -> JournalQuery {
         kinds: Vec::new(),
         actor: None,
         with_acts: false,
+        with_hard_links: false,
         events_max: PAGE_EVENTS_MAX,
     }
 }
@@ -168,6 +169,24 @@ fn a_file_keeps_its_history_through_other_folders() {
     apart(node, rename((two, "b"), (ROOT, "c")));
     let expected = ["Created one/a", "Renamed two/b", "Permissions two/b", "Renamed c"];
     assert_eq!(lines(&node.view(), &query("c")), expected);
+}
+
+#[test]
+fn a_change_is_found_under_a_hard_link_but_not_after_a_move() {
+    let node = &mut Node::at_newest_level(1);
+    let [one, two] = ["one", "two"].map(|text| directory(node, ROOT, text));
+    let [linked, moved] = ["a", "b"].map(|text| node.entry(create(one, text, NewKind::File)));
+    apart(node, link(linked, (two, "a")));
+    apart(node, chmod(linked, 0o600));
+    apart(node, chmod(moved, 0o600));
+    apart(node, rename((one, "b"), (two, "b")));
+    let mut asked = query("two");
+    asked.kinds = vec![EventKind::Permissions];
+    assert!(lines(&node.view(), &asked).is_empty());
+    asked.with_hard_links = true;
+    assert_eq!(lines(&node.view(), &asked), ["Permissions two/a"]);
+    apart(node, remove(one, "a"));
+    assert_eq!(lines(&node.view(), &asked), ["Permissions two/a"]);
 }
 
 #[test]

@@ -445,6 +445,7 @@ pub fn forbidden_reads(tree: Tree) -> Vec<Query> {
             kinds: Vec::new(),
             actor: None,
             with_acts: false,
+            with_hard_links: false,
             events_max: 1,
         }))])
         .chain([Query::Unchanged {

@@ -100,6 +100,7 @@ impl<'a> Selection<'a> {
             // The gaps and the progress of the node's search would tell who has been active in hidden places.
             actor: self.actor.clone().filter(|_| !is_filtered),
             with_acts: self.access.is_administrator(),
+            with_hard_links: false,
             events_max: events.min(PAGE_EVENTS_MAX as usize) as u32,
         };
         if !self.is_barred {

@@ -4,7 +4,7 @@
 //! - The second search covers the whole filesystem, because a file may have another name, or have moved.
 //! - An event that the caller may not see is never the actor's, and its record has no path.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use quorumfs_proto::journal::{
@@ -139,6 +139,8 @@ pub(super) struct Reader<'a> {
     selection: &'a Selection,
     memory: &'a Reservation,
     ways: HashSet<Arc<Way>>,
+    /// The names within the path of the events that are recorded under a hard link elsewhere.
+    relocated: BTreeMap<Position, Spot>,
     /// The actor's events after this log entry are not reverted, because the search may lack their context.
     pub(super) last_index: u64,
     /// How far the last search has come.
@@ -155,6 +157,7 @@ impl<'a> Reader<'a> {
             selection,
             memory,
             ways: HashSet::new(),
+            relocated: BTreeMap::new(),
             last_index: u64::MAX,
             end: Position::default(),
             places: HashMap::new(),
@@ -168,12 +171,16 @@ impl<'a> Reader<'a> {
             path: self.selection.path.clone(),
             since: Some(self.selection.since),
             actor: Some(self.selection.name.clone()),
+            with_hard_links: true,
             ..everything(beyond)
         };
         let mut own = Own::default();
         loop {
             let page = self.access.journal_page(query.clone()).await?;
             for event in &page.events {
+                if page.relocated.contains(&event.position) {
+                    self.note_relocation(&page, event).await?;
+                }
                 for record in self.records_of(&page, event).await? {
                     if record.role == Role::Actor {
                         own.actors.extend(actor_of(&page, event.change.actor).cloned());
@@ -196,6 +203,16 @@ impl<'a> Reader<'a> {
             }
             query.beyond = Some(page.next);
         }
+    }
+
+    /// Remembers the name that `event` has in `page`, because the second search finds the recorded one.
+    async fn note_relocation(&mut self, page: &JournalPage, event: &Event) -> Result<(), ApiError> {
+        let spot = self.spot(page, event, &event.change.location).await?;
+        if spot.is_inside {
+            self.note_places(page, event);
+            self.relocated.insert(event.position, spot);
+        }
+        Ok(())
     }
 
     async fn note_own_gaps(&mut self, page: &JournalPage, own: &mut Own) -> Result<(), ApiError> {
@@ -299,7 +316,10 @@ impl<'a> Reader<'a> {
 
     async fn records_of(&mut self, page: &JournalPage, event: &Event) -> Result<Vec<Record>, ApiError> {
         let change = &event.change;
-        let to = self.spot(page, event, &change.location).await?;
+        let to = match self.relocated.get(&event.position).cloned() {
+            Some(spot) => spot,
+            None => self.spot(page, event, &change.location).await?,
+        };
         let from = match &change.from {
             Some(from) => Some(self.spot(page, event, from).await?),
             None => None,
@@ -382,6 +402,7 @@ fn everything(beyond: Option<Position>) -> JournalQuery {
         kinds: Vec::new(),
         actor: None,
         with_acts: false,
+        with_hard_links: false,
         events_max: PAGE_EVENTS_MAX,
     }
 }

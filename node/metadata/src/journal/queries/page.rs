@@ -17,7 +17,7 @@ use quorumfs_proto::{Attributes, InodeNumber, Name, Timestamp, codec};
 
 use crate::fault::StorageFault;
 use crate::journal::purge::ancestry;
-use crate::journal::tables::{ActRow, ActorKey, EventRow, GapRow, JournalActors, RecordedDirectory};
+use crate::journal::tables::{ActRow, ActorKey, GapRow, JournalActors, RecordedDirectory};
 use crate::snapshots::presence::ANCESTORS_MAX;
 use crate::tables::Inodes;
 use crate::view::View;
@@ -71,27 +71,32 @@ impl<'a> PageBuilder<'a> {
     pub(super) fn add_event(
         &mut self,
         position: Position,
-        row: &EventRow,
+        time: Timestamp,
+        directories: &[RecordedDirectory],
         actor: ActorKey,
         change: &Change,
     ) -> Result<(), StorageFault> {
         let from = match &change.from {
-            Some(from) => Some(self.location(&row.directories, from)?),
+            Some(from) => Some(self.location(directories, from)?),
             None => None,
         };
         let change = Change {
             actor: self.actor(actor)?,
-            location: self.location(&row.directories, &change.location)?,
+            location: self.location(directories, &change.location)?,
             from,
             ..*change
         };
         self.bytes += EVENT_BYTES;
         self.page.events.push(Event {
             position,
-            time: row.time,
+            time,
             change,
         });
         Ok(())
+    }
+
+    pub(super) fn mark_relocated(&mut self, position: Position) {
+        self.page.relocated.push(position);
     }
 
     pub(super) fn add_act(&mut self, position: Position, row: ActRow) -> Result<(), StorageFault> {

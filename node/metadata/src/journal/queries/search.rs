@@ -11,16 +11,18 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::ops::Range;
 
-use quorumfs_proto::Timestamp;
 use quorumfs_proto::journal::{JournalPage, JournalQuery, Order, PAGE_EVENTS_MAX, Position};
+use quorumfs_proto::{InodeNumber, Timestamp};
 
 use super::page::{PageBuilder, named_actor};
-use super::target::Target;
+use super::target::{Target, is_directory};
 use super::walk::{Entry, Source, Walk};
 use crate::fault::StorageFault;
 use crate::journal::gaps::ANY_ACTOR;
 use crate::journal::purge::JournalPurges;
+use crate::journal::segments::is_naming;
 use crate::journal::tables::{ActorKey, GapRow, JournalActs, JournalGaps, JournalRows, JournalStart};
+use crate::journal::topics::Topic;
 use crate::view::View;
 
 /// The work after which a search stops. A unit is the decoding of one event or directory, about 0.3 µs.
@@ -93,7 +95,12 @@ impl Search<'_> {
             Some(since) => view.first_index_since(since)?,
             None => 0,
         };
-        for (topic, end) in view.topics_for(&self.target, gaps_end)? {
+        // The index knows only the recorded name of a file.
+        let topics = match query.with_hard_links {
+            true => vec![(Topic::Tree(InodeNumber::ROOT), u64::MAX)],
+            false => view.topics_for(&self.target, gaps_end)?,
+        };
+        for (topic, end) in topics {
             walk.add(Source::Events(topic), start..end)?;
         }
         if query.with_acts {
@@ -146,7 +153,15 @@ impl Search<'_> {
                 number: *number,
             };
             let has_kind = query.kinds.is_empty() || query.kinds.contains(&change.kind);
-            if !has_kind || !self.is_ahead(position) || !self.target.matches(change, &relations) {
+            if !has_kind || !self.is_ahead(position) {
+                continue;
+            }
+            let is_match = self.target.matches(change, &relations);
+            let may_relocate = query.with_hard_links
+                && !is_naming(change.kind)
+                && !is_directory(&change.subject)
+                && !self.target.has_location_of(change, &relations);
+            if !is_match && !may_relocate {
                 continue;
             }
             let Some(&actor) = row.actors.get(change.actor as usize) else {
@@ -154,11 +169,27 @@ impl Search<'_> {
                     "the row {index} of the journal lacks an actor"
                 )));
             };
-            if self.selects(actor)? {
-                self.page.add_event(position, &row, actor, change)?;
-                if self.page.is_full() {
-                    return Ok(Break(position));
-                }
+            if !self.selects(actor)? {
+                continue;
+            }
+            let mut lookups = 0;
+            let relocated = match may_relocate {
+                true => self
+                    .view
+                    .relocate(&self.target, index, change, &row.directories, &mut lookups)?,
+                false => None,
+            };
+            self.work += lookups * LOOKUP_WORK;
+            if let Some(other) = relocated {
+                self.page
+                    .add_event(position, row.time, &other.directories, actor, &other.change)?;
+                self.page.mark_relocated(position);
+            } else if is_match {
+                self.page
+                    .add_event(position, row.time, &row.directories, actor, change)?;
+            }
+            if self.page.is_full() || (may_relocate && self.work >= WORK_MAX) {
+                return Ok(Break(position));
             }
         }
         Ok(Continue(()))

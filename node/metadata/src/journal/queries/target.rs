@@ -87,6 +87,11 @@ impl<'a> Target<'a> {
                 .is_some_and(|replaced| self.matches_name(change, &change.location, replaced, relations))
     }
 
+    /// Whether the name under which `change` is listed concerns the target, whichever inode has it.
+    pub(super) fn has_location_of(&self, change: &Change, relations: &[Relation]) -> bool {
+        self.matches_name(change, &change.location, change.subject, relations)
+    }
+
     /// Whether the last of a gap's `directories` is above, at or below the target.
     pub(super) fn overlaps(&self, directories: &[RecordedDirectory]) -> bool {
         let innermost = directories.last().zip(self.relations(directories).pop());

@@ -101,6 +101,7 @@ impl Access {
                 kinds: vec![EventKind::Permissions, EventKind::Renamed],
                 actor: None,
                 with_acts: false,
+                with_hard_links: false,
                 events_max: PAGE_EVENTS_MAX,
             };
             let page = self.journal_page(query).await?;
