@@ -8,8 +8,8 @@ use std::process::Command;
 use percent_encoding::percent_decode_str;
 use quorumfs_tests::environment::{HANG, binary, wait_for};
 use quorumfs_tests::process::ManagedProcess;
-use quorumfs_tests::{Cluster, Sandbox, posix};
-use serde_json::Value;
+use quorumfs_tests::{Cluster, Sandbox, posix, shell};
+use serde_json::{Value, json};
 
 use super::office::{add_team, administer, mount_laptop, printed_entries, wait_for_journal};
 use crate::s3::access::text;
@@ -64,6 +64,34 @@ fn names_in_the_log_stay_text() {
         Vec::from_iter(renames.map(|entry| ["from", "path"].map(|field| exact_path(entry, field)))),
         NAMES.map(|name| ["office/", "office/moved/"].map(|folder| [folder.as_bytes(), name].concat()))
     );
+}
+
+#[test]
+fn without_a_path_the_log_has_what_the_token_reaches() {
+    let sandbox = Sandbox::light("journal-reach");
+    let cluster = Cluster::builder(&sandbox).nodes(1).guarded().start();
+    let node = cluster.http(1);
+    add_team(node);
+    for (file, fields) in [
+        (
+            "projects/one/plan",
+            json!({"name": "script", "scope": "write", "directory": "projects/one"}),
+        ),
+        (
+            "office/letter",
+            json!({"name": "phone", "scope": "write", "user": "anna"}),
+        ),
+    ] {
+        let created: Value = node.post("/tokens", fields.to_string()).expect(&[201]).json();
+        for path in [file.to_string(), format!("hidden/{file}")] {
+            node.ask("PUT", &format!("/upload/{path}"), "text").expect(&[201]);
+        }
+        let script = format!("QUORUMFS_TOKEN='{}' quorumfs --json log", text(&created, "token"));
+        let output = shell(&cluster.script_in(sandbox.folder(), &script));
+        let log = printed_entries(&output);
+        assert!(log.iter().any(|entry| entry["path"] == file), "{output}");
+        assert!(!output.contains("hidden"), "{output}");
+    }
 }
 
 #[test]

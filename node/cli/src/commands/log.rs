@@ -8,9 +8,10 @@ mod source;
 use anyhow::Context as _;
 use clap::Args;
 use jiff::{Timestamp, ZonedDateTime};
-use quorumfs_api::endpoints::ReadJournal;
+use quorumfs_api::endpoints::{GetLogin, ReadJournal};
+use quorumfs_api::errors::ErrorCode;
 use quorumfs_api::journal::JournalView;
-use quorumfs_api_client::Node;
+use quorumfs_api_client::{Node, has_error_code};
 use quorumfs_local::local_time::{parse, shown};
 use quorumfs_local::output::say_aside;
 
@@ -23,7 +24,8 @@ const PAGE_ENTRIES_MAX: u32 = quorumfs_proto::journal::PAGE_EVENTS_MAX;
 
 #[derive(Debug, Args)]
 pub struct LogArgs {
-    /// Path from the root of the filesystem; may refer to a deleted file or directory.
+    /// Path from the root of the filesystem; may refer to a deleted file or directory. The default is all
+    /// that you can reach.
     #[arg(default_value = "")]
     pub path: String,
     /// Show all changes since this local time, such as tuesday, 14:00, yesterday or '2 hours ago'.
@@ -52,13 +54,34 @@ struct Log<'a> {
 
 /// Prints the changes at and below a path.
 pub fn run(node: &Node, wanted: &LogArgs, json: bool) -> anyhow::Result<()> {
+    let result = print(node, wanted, &wanted.path, json);
+    let is_refused = result
+        .as_ref()
+        .is_err_and(|error| has_error_code(error, ErrorCode::NotPermitted));
+    if is_refused
+        && wanted.path.is_empty()
+        && let Some(directory) = directory_of_token(node)
+    {
+        return print(node, wanted, &directory, json);
+    }
+    result
+}
+
+/// Returns the directory to which the token is restricted, if there is one.
+fn directory_of_token(node: &Node) -> Option<String> {
+    let permitted = node.reply(GetLogin).ok()?.json;
+    let directory = permitted["directory"].as_str()?;
+    (!directory.is_empty()).then(|| directory.to_string())
+}
+
+fn print(node: &Node, wanted: &LogArgs, path: &str, json: bool) -> anyhow::Result<()> {
     let since = wanted.since.as_deref().map(parse_since).transpose()?;
     let since_text = since.map(|time| time.to_string());
     let mut log = Log {
         source: Source::new(node, wanted.follow),
         printer: Printer::new(json),
         request: ReadJournal {
-            path: wanted.path.as_bytes(),
+            path: path.as_bytes(),
             since: since_text.as_deref(),
             by: wanted.user.as_deref(),
             ..ReadJournal::default()
