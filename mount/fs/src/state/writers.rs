@@ -1,7 +1,10 @@
 //! Who has written the packs in the buffer of one file.
 //!
-//! Invariant: a pack has an author only if nobody else has written any of its bytes. Nothing is sealed for
-//! the sake of this, so users who take turns at one file pay no command for each turn.
+//! Invariants:
+//! - A pack has an author only if nobody else has written any of its bytes. Nothing is sealed for the sake of
+//!   this, so users who take turns at one file pay no command for each turn.
+//! - The author changes only where all bytes were sealed. A command ends there, and would otherwise tear an
+//!   append that has filled a chunk span.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,29 +13,37 @@ use quorumfs_client::Author;
 
 use crate::state::buffer::{Pack, WriteBuffer};
 
-/// The sequence of a pack, and the author from there on. The packs before the first have none.
+/// See the module's documentation.
 #[derive(Debug, Default)]
-pub struct Writers(VecDeque<(u64, Author)>);
+pub struct Writers {
+    /// The sequence of a pack, and the author from there on. The packs before the first have none.
+    runs: VecDeque<(u64, Author)>,
+    /// The sequence of the first pack since all bytes were last sealed.
+    since_sealed: u64,
+}
 
 impl Writers {
     /// Records that `author` is about to change `buffer`.
     pub fn note(&mut self, buffer: &WriteBuffer, author: Author) {
-        let is_latest = |author: &Author| self.0.back().is_some_and(|(_, latest)| latest == author);
+        if buffer.is_sealed() {
+            self.since_sealed = buffer.last_sequence() + 1;
+        }
+        let is_latest = |author: &Author| self.runs.back().is_some_and(|(_, latest)| latest == author);
         let author = if buffer.is_sealed() || is_latest(&author) {
             author
         } else {
             Author::Unknown
         };
         if !is_latest(&author) {
-            let next = buffer.last_sequence() + 1;
-            self.0.pop_back_if(|(first, _)| *first == next);
-            self.0.push_back((next, author));
+            let from = self.since_sealed;
+            self.runs.pop_back_if(|(first, _)| *first == from);
+            self.runs.push_back((from, author));
         }
     }
 
     /// Returns the number of runs that begin at or before `pack`.
     fn runs_through(&self, pack: &Pack) -> usize {
-        self.0.partition_point(|(first, _)| *first <= pack.sequence)
+        self.runs.partition_point(|(first, _)| *first <= pack.sequence)
     }
 
     /// Returns the author of the one operation that commits `packs`. A truncation hides the earlier ones.
@@ -41,7 +52,7 @@ impl Writers {
         match oldest.zip(packs.last()) {
             Some((oldest, youngest)) if self.runs_through(oldest) == self.runs_through(youngest) => {
                 let run = self.runs_through(oldest).checked_sub(1);
-                run.map_or(Author::Unknown, |run| self.0[run].1.clone())
+                run.map_or(Author::Unknown, |run| self.runs[run].1.clone())
             }
             _ => Author::Unknown,
         }
@@ -62,11 +73,11 @@ impl Writers {
     /// Forgets the authors of the packs up to `last`.
     pub fn settle(&mut self, last: u64) {
         while self
-            .0
+            .runs
             .get(1)
             .is_some_and(|(first, _)| *first <= last.saturating_add(1))
         {
-            self.0.pop_front();
+            self.runs.pop_front();
         }
     }
 }
@@ -76,6 +87,7 @@ mod tests {
     use quorumfs_client::Author::{Uid, Unknown};
 
     use super::*;
+    use crate::caches::chunk_span::CHUNK_SPAN_BYTES;
 
     #[derive(Default)]
     struct File {
@@ -118,7 +130,7 @@ mod tests {
             file.buffer.seal_all();
         }
         assert_eq!(file.commit(), [Uid(1), Uid(2), Uid(1)]);
-        assert_eq!(file.writers.0.len(), 1);
+        assert_eq!(file.writers.runs.len(), 1);
     }
 
     #[test]
@@ -132,6 +144,17 @@ mod tests {
         assert_eq!(file.commit(), [Uid(1), Unknown]);
         file.write(2);
         assert_eq!(file.commit(), [Uid(2)]);
+    }
+
+    #[test]
+    fn a_write_that_fills_a_chunk_span_stays_one_command() {
+        let mut file = File::default();
+        file.write(1);
+        file.writers.note(&file.buffer, Uid(1));
+        let full = file.buffer.write(4, vec![0; CHUNK_SPAN_BYTES as usize].into());
+        assert_eq!(full.len(), 1);
+        file.write(2);
+        assert_eq!(file.commit(), [Unknown]);
     }
 
     #[test]
