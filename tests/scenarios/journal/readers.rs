@@ -131,10 +131,17 @@ impl Review<'_> {
     }
 
     /// Whether `user` must see `name`. The cluster need not remember how a deleted directory ended, so it may
-    /// hide the names in one that was changed first, or whose changes may lie in a gap.
+    /// hide the names in one that was changed first, or whose changes may lie in a gap. A closed directory
+    /// that has taken its name hides them too.
     fn is_owed(&self, user: usize, name: &Name) -> bool {
         let has_deleted = (name.place.directories.iter()).any(|id| !self.tree.has_name(*id));
-        let is_doubtful = name.revisions != revisions(self.tree, &name.place)
+        let has_closed_namesake = self.tree.slots.iter().any(|((_, own), id)| {
+            name.place.path.split('/').any(|part| part == own)
+                && self.tree.nodes[*id].size.is_none()
+                && !self.members.is_admitted(user, self.tree, *id)
+        });
+        let is_doubtful = has_closed_namesake
+            || name.revisions != revisions(self.tree, &name.place)
             || self.ledger.was_flooded
             || self.ledger.was_full;
         self.members.sight(user, self.tree, name) == Sight::Always && !(has_deleted && is_doubtful)

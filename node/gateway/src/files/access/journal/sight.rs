@@ -21,7 +21,7 @@ use crate::files::access::{Access, if_visible};
 use crate::files::error::CallError;
 use crate::files::rights::Actor;
 
-/// The maximum number of fates, and of tops, that a request remembers.
+/// The maximum number of results of each kind that a request remembers.
 const REMEMBERED_MAX: usize = 4096;
 
 /// What a request has learned while it judged the pages of one state of the log.
@@ -33,6 +33,8 @@ pub(in crate::files::access) struct SeenJournal {
     tops: HashMap<Vec<Name>, Option<InodeNumber>>,
     /// The results of [`Access::is_open_today`] that needed a query.
     fates: HashMap<(InodeNumber, InodeNumber, u16), Option<bool>>,
+    /// The results of [`Access::namesake`].
+    namesakes: HashMap<(InodeNumber, Name, u16), Option<(InodeNumber, bool)>>,
     /// By the paths of tops.
     pub(super) last_changes: HashMap<Vec<Name>, LastChanges>,
 }
@@ -163,7 +165,47 @@ impl Access {
                 return Ok(None);
             }
         }
+        let mut successor = Some(inodes[top.depth]);
+        for (depth, past) in chain.iter().enumerate().skip(top.depth + 1) {
+            successor = match (&past.now, successor, &past.entry) {
+                (Some(_), ..) => Some(inodes[depth]),
+                (None, Some(parent), Some((_, name))) => {
+                    match Box::pin(self.namesake(parent, name, wanted_at(depth))).await? {
+                        Some((_, false)) => return Ok(None),
+                        namesake => namesake.map(|(inode, _)| inode),
+                    }
+                }
+                _ => None,
+            };
+        }
         Ok(Some(shown))
+    }
+
+    /// Returns the directory that has taken the name of a deleted one, and whether it grants `wanted`. As in
+    /// snapshots, closing it also closes its predecessor.
+    async fn namesake(
+        &self,
+        parent: InodeNumber,
+        name: &Name,
+        wanted: u16,
+    ) -> Result<Option<(InodeNumber, bool)>, CallError> {
+        let key = (parent, name.clone(), wanted);
+        let known = self.seen.lock().journal.namesakes.get(&key).copied();
+        if let Some(known) = known {
+            return Ok(known);
+        }
+        let namesake = match if_visible(self.ask(Query::lookup(parent, name.clone())).await)? {
+            Some(found) if found.kind == FileKind::Directory => {
+                Some((found.inode, self.may(&found, wanted).await?))
+            }
+            _ => None,
+        };
+        let mut seen = self.seen.lock();
+        if seen.journal.namesakes.len() >= REMEMBERED_MAX {
+            seen.journal.namesakes.clear();
+        }
+        seen.journal.namesakes.insert(key, namesake);
+        Ok(namesake)
     }
 
     /// Whether the directory at position `directory` of `page` may have had one of the request's tops below
