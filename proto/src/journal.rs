@@ -199,8 +199,9 @@ pub struct JournalQuery {
     pub actor: Option<ActorName>,
     /// Whether to list acts too: all of them for the root, and otherwise those at or below the path.
     pub with_acts: bool,
-    /// Whether to list a change to a file that is recorded under a hard link elsewhere, if the file has a name
-    /// at or below the path today. It is listed under that name. Such a search reads all events of the period.
+    /// Whether to list a change to a file that is recorded under a hard link elsewhere, if the file has a
+    /// name at or below the path today. It is listed under that name. Such a search reads all events of the
+    /// period.
     pub with_hard_links: bool,
     /// Maximum number of events and acts; at most [`PAGE_EVENTS_MAX`].
     pub events_max: u32,

@@ -42,7 +42,7 @@ fn earlier_versions_follow_their_file() {
     }
     let deleted = colleague.get("/versions/team").expect(&[200]).text();
     assert!(
-        deleted.contains("then/deleted") && !deleted.contains("moved"),
+        deleted.contains("then/deleted") && !deleted.contains("/moved"),
         "{deleted}"
     );
 

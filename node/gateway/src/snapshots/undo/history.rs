@@ -232,7 +232,7 @@ impl Life {
         }
     }
 
-    /// Adds `thread`. If it ends where another one began, the inode has kept that name, and the two become one.
+    /// Adds `thread`. If it ends where another one began, the inode has kept that name, so they are joined.
     fn add_thread(&mut self, mut thread: Thread) {
         let is_same = |one: &Option<Spot>, other: &Option<Spot>| match (one, other) {
             (Some(one), Some(other)) => one.is_same(other),

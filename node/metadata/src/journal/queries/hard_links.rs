@@ -92,7 +92,7 @@ impl View {
         }))
     }
 
-    /// Returns the directories from the root down to `directory`; none if it is removed, or too deep for a row.
+    /// Returns the directories from the root down to `directory`; none if it is removed or too deep.
     fn present_line_to(
         &self,
         mut directory: InodeNumber,

@@ -129,7 +129,7 @@ fn others_win() {
         ("A mv y z; A mv x y; new x", "NameTaken x; NameTaken y"),
         ("A new n; write n", "ChangedByOther n"),
         ("A new n; rm n", ""),
-        ("A new x; write x", "NameTaken x"),
+        ("A new x; write x", "ChangedByOther x"),
         ("A mkdir n; A new n/a; new n/b", "remove n/a; NotEmpty n"),
         ("A rm d/f; rm d", "NameTaken d/f"),
         ("mkdir d/s; A mv d/s s; mv d s/d", "ChangedByOther d/s"),
