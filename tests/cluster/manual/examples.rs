@@ -312,7 +312,12 @@ fn undo_and_the_nightly_backup_go_as_the_manual_says() {
     run(&block(SNAPSHOTS, "ls .snapshots"));
     run(&nightly);
     run(&block(SNAPSHOTS, "quorumfs history"));
-    run(&block(SNAPSHOTS, "quorumfs log projects"));
+    // The command remarks that this cluster is younger than the requested period.
+    let log = run(&format!(
+        "exec 2>&1; {}",
+        block(SNAPSHOTS, "quorumfs log projects")
+    ));
+    assert!(log.contains("/projects/added"), "{log}");
     run(&nightly);
     assert_eq!(
         run(
@@ -345,6 +350,7 @@ fn encrypted_files_are_recovered_as_the_manual_says() {
     let mount = cluster.mount();
     let run = |printed: &str| {
         let here = printed
+            .replace("quorumfs log", "2>&1 quorumfs log")
             .replace("laptop", "uid:$(id -u)")
             .replace("18:00", "\"$(cat ../began)\"")
             .replace(
