@@ -10,6 +10,7 @@
 mod calls;
 mod cast;
 mod ledger;
+mod members;
 mod readers;
 mod story;
 mod tree;

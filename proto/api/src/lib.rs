@@ -15,6 +15,7 @@
 //! This crate knows no handlers and does no I/O.
 
 pub mod access;
+pub mod actor;
 pub mod backups;
 pub mod endpoints;
 pub mod errors;

@@ -349,7 +349,7 @@ pub struct VersionView {
     /// Who last wrote this version of a file, or who removed or renamed a deleted entry. Absent if the
     /// journal does not tell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub by: Option<crate::journal::ActorView>,
+    pub by: Option<crate::actor::ActorView>,
     /// When a deleted entry was removed or renamed (RFC 3339); only together with `by`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub removed_at: Option<String>,

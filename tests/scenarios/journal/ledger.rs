@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::calls::Dice;
 use super::cast::{ACTORS, Cast, NAS, SELECTORS, User, list, text};
-use super::readers::{Members, Name};
+use super::members::{Members, Name};
 use super::tree::{Change, Edit, Id, Place, Tree, folder_of};
 
 /// The age from which writes may be thinned, less the rounding to seconds.

@@ -19,7 +19,8 @@ use serde_json::json;
 use super::calls::Dice;
 use super::cast::{ACTORS, Cast, Failure, NAS, SCRIPT, SELECTORS};
 use super::ledger::Ledger;
-use super::readers::{Members, Review};
+use super::members::Members;
+use super::readers::Review;
 use super::tree::{Change, Edit, Footprint, Id, Tree};
 use crate::stage::{stage, start_on_disks, wait_slowly};
 

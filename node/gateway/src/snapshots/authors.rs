@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use quorumfs_api::journal::ActorView;
+use quorumfs_api::actor::ActorView;
 use quorumfs_proto::journal::{
     Event, EventKind, JournalPage, JournalQuery, Location, Order, PAGE_EVENTS_MAX, Position,
 };

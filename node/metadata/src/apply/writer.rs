@@ -13,7 +13,7 @@ use crate::backups::state::BackupState;
 use crate::command::{Effects, TooFragmented};
 use crate::fault::{Failure, StorageFault};
 use crate::identities::state::IdentityState;
-use crate::journal::start::Recording;
+use crate::journal::state::Recording;
 use crate::objects::state::ObjectState;
 use crate::omissions::index::OmissionIndex;
 use crate::quotas::state::QuotaState;

@@ -1,6 +1,4 @@
 //! Starts the journal, as soon as the feature level allows it and every inode has its place.
-//!
-//! Invariant: the state equals the row that [`Recording::load`] reads.
 
 use quorumfs_proto::journal::Moment;
 use quorumfs_proto::{Timestamp, level};
@@ -8,34 +6,15 @@ use quorumfs_proto::{Timestamp, level};
 use super::tables::JournalStart;
 use crate::apply::writer::RowWriter;
 use crate::fault::StorageFault;
-use crate::store::overlay::Layers;
-
-/// Whether changes are recorded. Every command asks, so it is kept in memory.
-#[derive(Clone)]
-pub(crate) struct Recording {
-    has_started: bool,
-}
-
-impl Recording {
-    pub(crate) fn load(layers: &Layers) -> Result<Recording, StorageFault> {
-        Ok(Recording {
-            has_started: layers.contains::<JournalStart>(&())?,
-        })
-    }
-
-    pub(crate) fn has_started(&self) -> bool {
-        self.has_started
-    }
-}
 
 impl RowWriter {
     /// Starts the journal after the present entry, which the leader proposed at `time`, if it is due.
     pub(crate) fn start_journal(&mut self, time: Timestamp) -> Result<(), StorageFault> {
-        let is_wanted = self.summary.feature_level >= level::JOURNAL && !self.summary.recording.has_started;
+        let is_wanted = self.summary.feature_level >= level::JOURNAL && !self.summary.recording.has_started();
         if is_wanted && !self.is_filling_places()? {
             let index = self.index;
             self.put::<JournalStart>(&(), &Moment { index, time });
-            self.recording_mut().has_started = true;
+            self.recording_mut().start();
         }
         Ok(())
     }

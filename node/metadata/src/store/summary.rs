@@ -14,7 +14,7 @@ use super::overlay::Layers;
 use crate::backups::state::BackupState;
 use crate::fault::StorageFault;
 use crate::identities::state::IdentityState;
-use crate::journal::start::Recording;
+use crate::journal::state::Recording;
 use crate::limits::check_feature_level;
 use crate::objects::state::ObjectState;
 use crate::omissions::index::OmissionIndex;

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use std::io::Write as _;
 
 use anyhow::Context as _;
-use quorumfs_api::journal::{ActorView, JournalEvent, JournalEventKind, JournalGap};
+use quorumfs_api::actor::ActorView;
+use quorumfs_api::journal::{JournalEvent, JournalEventKind, JournalGap};
 use quorumfs_api_client::decode;
 use quorumfs_local::local_time::shown;
 use quorumfs_local::output::Column::Left;

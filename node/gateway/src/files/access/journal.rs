@@ -9,7 +9,7 @@
 mod last_changes;
 mod sight;
 
-use quorumfs_api::journal::ActorView;
+use quorumfs_api::actor::ActorView;
 use quorumfs_proto::journal::{ActorName, Door, JournalPage, JournalQuery, NamedActor, Principal};
 use quorumfs_proto::{Query, level};
 

@@ -3,7 +3,8 @@
 //! Invariant: an entry is listed only if what the caller sees of it matches the request. Otherwise a path or
 //! an actor could be guessed by asking for it.
 
-use quorumfs_api::journal::{ActorView, JournalEvent, JournalEventKind, JournalGap};
+use quorumfs_api::actor::ActorView;
+use quorumfs_api::journal::{JournalEvent, JournalEventKind, JournalGap};
 use quorumfs_api::time::rfc3339;
 use quorumfs_proto::journal::{
     ActEvent, ActorName, Change, Event, EventKind, Gap, GapCause, JournalPage, JournalQuery, Location, Order,

@@ -5,7 +5,8 @@
 
 use std::collections::HashMap;
 
-use quorumfs_api::journal::{ActorView, KeptReason};
+use quorumfs_api::actor::ActorView;
+use quorumfs_api::journal::KeptReason;
 use quorumfs_proto::journal::{ActorName, Moment, NamedActor};
 use quorumfs_proto::query::FILES_ASKED_MAX;
 use quorumfs_proto::{FileKind, InodeNumber, Name, Query};

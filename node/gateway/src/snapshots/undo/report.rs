@@ -2,7 +2,8 @@
 
 use std::collections::HashSet;
 
-use quorumfs_api::journal::{ActorView, KeptReason, UndoAction, UndoChange, UndoKept, Undone};
+use quorumfs_api::actor::ActorView;
+use quorumfs_api::journal::{KeptReason, UndoAction, UndoChange, UndoKept, Undone};
 use quorumfs_proto::Name;
 
 use super::commands::Verdict;
