@@ -52,7 +52,7 @@ pub fn start(context: &Arc<Context>, write_path: &Arc<WritePath>, space: &Arc<Sp
 
 impl Job {
     async fn step(self: Arc<Self>, state: &mut JournalTrimmer) -> StepResult {
-        // After an error, it is unknown whether a step will be applied, so the next trimmer counts anew.
+        // After an error, it is unknown whether a step will be applied, so the next trimmer recounts.
         let mut trimmer = std::mem::take(state);
         let is_low = self.space.judge(SpaceView::is_short);
         let cap_bytes = cap_bytes(self.directory_sizes(), is_low);

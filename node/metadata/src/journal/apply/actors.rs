@@ -19,7 +19,7 @@ use crate::view::View;
 
 /// The longest host name, as in DNS.
 const HOST_BYTES_MAX: usize = 255;
-/// The name of a token that was revoked while its request was under way. The actor still has its ID.
+/// The name of a token that was revoked while its request was in flight. The actor still has its ID.
 const REVOKED: &str = "revoked token";
 
 /// An actor with its names, before a user ID is considered.

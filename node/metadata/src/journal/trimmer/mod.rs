@@ -2,7 +2,7 @@
 //! the actors that nothing names. The cap thus holds even while writes come faster than they are thinned.
 //!
 //! The trimmer *counts* the whole journal once, and then only new entries and those that its own steps have
-//! changed. It counts anew when as much has been removed as is left, or a day after it last did, which finds
+//! changed. It recounts when as much has been removed as is left, or a day after it last did, which finds
 //! the unused actors.
 //!
 //! Invariants:
